@@ -73,7 +73,7 @@ from echomq.engine.worker.service import OutageLogger, ServiceContext
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.engine.worker.siblings.table import Siblings
 from echomq.engine.worker.stats import ConsumerHealth, WorkerStats
-from echomq.errors import InvalidOptionError
+from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.features.admin.reporting.listener import RemoteControl
 from echomq.features.admin.reporting.reporter import MarkWriter, SeriesWriter, StatusReporter, WorkerRun, run_reporters
 from echomq.features.admin.reporting.stacks import StackReader
@@ -82,7 +82,7 @@ from echomq.features.history.worker import RetentionKeeper, create_history_write
 from echomq.features.task_processes.fork_server import ForkClient
 from echomq.features.task_processes.ipc import IS_TASK_PROCESS, TASK_PROCESS_HOOKS, LoadRequest
 from echomq.features.task_processes.process_pool import ProcessPool, check_process_tasks, locate_app
-from echomq.features.task_processes.subprocesses import available_cpus, default_signals_in_forks, export_process_index
+from echomq.features.task_processes.subprocesses import default_signals_in_forks, export_process_index
 from echomq.features.transactions.worker import OutboxRelays
 from echomq.protocol.keys import check_queue
 from echomq.protocol.scripts import preload_sources
@@ -202,6 +202,7 @@ class Worker:
         self._rng = rng
         self._supervision: Supervision | None = None  # Set by the subclass that `echomq worker` runs.
         self._ends_process = False  # Set by that subclass.
+        self._prefers_task_processes = False  # Set by that subclass. Applies to the tasks that name no executor.
         self._siblings: Siblings | None = None  # Set by that subclass, and by the simulator, which has no supervisor.
         self._readiness_error: str | None = None  # Set by the owner of a `ManagedWorker`.
         self._raw_invoker: RawInvoker | None = None
@@ -517,7 +518,7 @@ class Worker:
         stack.callback(hook_threads.close)
         callback_threads = ThreadPool(options.concurrency, "echomq-callback")
         stack.callback(callback_threads.close)
-        pool_size = options.process_pool_size or available_cpus()
+        pool_size = options.process_pool_size or options.concurrency
         processes = ProcessPool(
             pool_size if self._siblings is None else self._siblings.task_process_limit(pool_size),
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
@@ -546,6 +547,7 @@ class Worker:
             metrics=self._metrics,
             hook_threads=hook_threads,
             callback_threads=callback_threads,
+            pooled_queues=frozenset(queues if self._prefers_task_processes else ()) - self._lifespan_queues,
             isolation=Isolation() if self._supervision is None else self._supervision.isolation,
             on_stuck=None if self._supervision is None else self._supervision.on_stuck,
             ends_process=self._ends_process,
@@ -557,6 +559,12 @@ class Worker:
         return self._state.lifespans if self._lifespans is None else self._lifespans
 
     @property
+    def _lifespan_queues(self) -> set[str]:
+        """The queues that a lifespan names. Their jobs need its resource, which only the worker process has."""
+        declared = [lifespan for lifespan in self._declared_lifespans if isinstance(lifespan, DeclaredLifespan)]
+        return {queue for lifespan in declared for queue in lifespan.queues}
+
+    @property
     def _shared_caps(self) -> SharedCaps:
         caps: dict[frozenset[str], int] = {}
         for lifespan in self._declared_lifespans:
@@ -566,28 +574,33 @@ class Worker:
         return caps
 
     async def _start_task_processes(self, resources: WorkerResources, weights: Mapping[str, int]) -> None:
-        """Under `echomq worker`, start the task processes and wait for them to import the application.
-
-        A worker that reports itself as ready can then run every job at once.
-        """
+        """Under `echomq worker`, start the first task process and wait for it to import the application."""
         if self._supervision is None or self._siblings is None or self._pool is None or self.is_stopping:
             return
         options, middleware = self._options, resources.middleware.origins(*TASK_PROCESS_HOOKS)
         defaults = RetryDefaults(options.max_attempts, options.backoff)
         tasks = [task.definition for task in self._app.registry if task.definition.queue in weights]
         tasks = [task for task in tasks if task.name not in self._state.registry.possibly_unused]
-        if loads := [
-            LoadRequest.for_task(task, defaults, middleware) for task in tasks if task.kind is TaskKind.PROCESS
-        ]:
-            self._starting_pool = self._pool
-            try:
-                await self._pool.start(self._siblings.part_of(options.concurrency), loads)
-            finally:
-                self._starting_pool = None
-        elif options.max_jobs_per_child and all(
-            task.definition.kind is not TaskKind.PROCESS for task in self._app.registry
-        ):
-            LOG.warning('--max-jobs-per-child has no effect, because no task has executor="process"')
+        required = [LoadRequest.for_task(task, defaults, middleware) for task in tasks if task.kind is TaskKind.PROCESS]
+        optional = [
+            LoadRequest.for_task(task, defaults, middleware)
+            for task in tasks
+            if task.is_exclusive and task.batch is None and task.queue in resources.pooled_queues
+        ]
+        self._starting_pool, count = self._pool, min(1, self._siblings.part_of(options.concurrency))
+        try:
+            if optional:
+                try:
+                    await self._pool.start(count, [*required, *optional])
+                except EchoMQError:
+                    self._pool.can_run_exclusive = False
+                    await self._pool.start(count if required else 0, required)
+            elif required:
+                await self._pool.start(count, required)
+            elif options.max_jobs_per_child:
+                LOG.warning("--max-jobs-per-child has no effect, because no task runs in a task process")
+        finally:
+            self._starting_pool = None
 
     async def _join_fleet(
         self, stack: contextlib.AsyncExitStack, weights: Mapping[str, int], context: ServiceContext

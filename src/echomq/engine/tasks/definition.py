@@ -86,7 +86,7 @@ class TaskKind(StrEnum):
 
     COROUTINE = "coroutine"  # on the event loop
     GENERATOR = "generator"  # on the event loop, reporting each yielded value as progress
-    THREAD = "thread"  # a sync function, in the thread pool
+    THREAD = "thread"  # a sync function, in the thread pool or, if it `is_exclusive`, in the process pool
     PROCESS = "process"  # a sync function, in the process pool
 
 
@@ -325,6 +325,8 @@ class TaskDefinition:
     priority: int = 0
     function: Callable[..., Any]
     kind: TaskKind
+    is_exclusive: bool = False
+    """Whether this is a `def` task that names no executor. Its jobs never share a process with another `def` job."""
     policy: RetryPolicy
     timeout_ms: int | None
     grace_ms: int | None
@@ -491,6 +493,7 @@ def define_task(
         priority=check_priority(options.get("priority", 0)),
         function=function,
         kind=kind,
+        is_exclusive=kind is TaskKind.THREAD and options.get("executor") is None,
         policy=RetryPolicy().with_options(options),
         timeout_ms=timeout_ms,
         grace_ms=grace_ms,

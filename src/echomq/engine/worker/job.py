@@ -249,6 +249,8 @@ class ActiveJob(AttemptState):
     """Set from when the job joins a batch until it has finished. The batch takes a slot and runs in its place."""
 
     # Where the job's code is running.
+    uses_task_process: bool = False
+    """Whether the worker has chosen a task process for this attempt. Set once the payload has been decoded."""
     asyncio_task: asyncio.Task[None] | None = None
     thread_id: int = 0
     """The thread that is running a sync handler, or the event loop's thread while it decodes the payload, or 0."""

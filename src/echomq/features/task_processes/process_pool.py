@@ -111,6 +111,7 @@ class ProcessPool:
 
     Attributes:
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
+        can_run_exclusive: Whether any task process can run the jobs of tasks that name no executor.
     """
 
     def __init__(
@@ -126,6 +127,7 @@ class ProcessPool:
     ) -> None:
         self.size = size
         self.has_short_jobs = False
+        self.can_run_exclusive = True
         self._app_target = app_target
         self._fork_server = fork_server
         self._setup_s = setup_s * max(1, size / available_cpus())

@@ -14,7 +14,6 @@ from echomq.engine.session.session import keep_sessions_open
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.shutdown import ShutdownReport
 from echomq.engine.worker.siblings.table import Siblings
-from echomq.features.task_processes.subprocesses import available_cpus
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.supervisor.config import RuntimeConfig
@@ -53,7 +52,7 @@ class CommandLineWorker(ManagedWorker):
     ) -> None:
         options = config.options
         if options.process_pool_size is None:
-            options = replace(options, process_pool_size=max(available_cpus(), config.processes or 1))
+            options = replace(options, process_pool_size=options.concurrency)
         if config.burst:
             options = replace(options, poll_interval=_BURST_POLL_INTERVAL_S / poll_scale(app, queues))
         super().__init__(
@@ -66,6 +65,7 @@ class CommandLineWorker(ManagedWorker):
             use_subprocesses=not config.single_process,
         )
         self._supervision = supervision
+        self._prefers_task_processes = supervision is not None and config.processes is None
         self._ends_process = True
         self._siblings = siblings
 

@@ -175,7 +175,6 @@ class Executor:
         self._time_slice_end: float | None = None
         self._late_report_timer: asyncio.TimerHandle | None = None
         self._middleware = MiddlewareChain(resources.middleware)
-        self._thread_kinds = {TaskKind.THREAD} if features.processes else {TaskKind.THREAD, TaskKind.PROCESS}
         # Four deadlines: the job's `timeout`, the time to obey a cancellation, the time to exit after the timeout, and
         # the time after which an interrupted task process is killed.
         self._timeouts = TimeoutTracker(self._handle_timeout)
@@ -338,7 +337,7 @@ class Executor:
         CURRENT_JOB.set(job)
         try:
             invoker = self.preparer.try_prepare(job) if may_decode and job.request is None else None
-            if invoker is not None and invoker.kind in self._thread_kinds and not self.preparer.must_report_start(job):
+            if invoker and not (invoker.is_async or job.uses_task_process or self.preparer.must_report_start(job)):
                 self._submit_to_thread(job, invoker)
             else:
                 job.asyncio_task = create_lazy_task(self._loop, self._run(job, invoker), _TASK_NAME)
@@ -365,7 +364,7 @@ class Executor:
             else:
                 # A job that counts as preparing can hold back the next fetch (see `process_fetch_limit`).
                 invoker = invoker or await self.preparer.prepare(job, on_slow_decode=self._end_preparation)
-                if self.preparer.must_report_start(job) and (invoker.is_async or invoker.kind in self._thread_kinds):
+                if not job.uses_task_process and self.preparer.must_report_start(job):
                     await self.preparer.report_start(job)
             if invoker.is_async:
                 self._end_preparation(job)
@@ -384,7 +383,7 @@ class Executor:
                 except BaseException as error:
                     self._fail_on_loop(job, await self._backend.aconclude(job, error))
                     return
-            elif invoker.kind in self._thread_kinds:
+            elif not job.uses_task_process:
                 job.asyncio_task = None
                 self._submit_to_thread(job, invoker)
                 return
@@ -745,7 +744,7 @@ class Executor:
         """Return the time between a job's timeout and its hard timeout."""
         grace_ms = None if job.request is None else job.request.grace_ms
         # Only a process can be killed without any grace. A thread or coroutine needs time to unwind.
-        if grace_ms == 0 and not job.is_process_task:
+        if grace_ms == 0 and not job.uses_task_process:
             grace_ms = None
         return self._cancel_timeout_ms(job) if grace_ms is None else grace_ms
 

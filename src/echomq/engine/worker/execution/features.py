@@ -42,6 +42,8 @@ class TaskProcesses(Protocol):
     """The worker's pool of task processes."""
 
     has_short_jobs: bool
+    can_run_exclusive: bool
+    """Whether any task process can run the jobs of tasks that name no executor. The listeners hear of a change."""
 
     def fetch_limit(self, unidentified: int, *, only_processes: bool) -> int:
         """Return how many jobs to claim. `unidentified` counts the claimed jobs that may yet need a process."""
@@ -110,6 +112,8 @@ class WorkerResources(Struct, frozen=True, kw_only=True):
     """Runs sync outcome hooks, which do not occupy a slot. If None, they use `threads`."""
     callback_threads: ThreadPool | None = None
     """Runs validators and other callbacks (`callbacks.py`), so that they never wait for hooks. None means `threads`."""
+    pooled_queues: frozenset[str] = frozenset()
+    """The queues whose jobs run in task processes even if their task names no executor."""
     isolation: Isolation = field(default_factory=Isolation)
     on_stuck: Callable[[], None] | None = None
     """Asks for this process to be replaced. Called when a handler is still running at its hard timeout."""

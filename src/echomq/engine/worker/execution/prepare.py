@@ -33,7 +33,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import CorruptKeyError, MissingKeyError, SignatureMismatchError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
-from echomq.engine.tasks.definition import TaskKind
+from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.retry import Backoff
 from echomq.engine.worker.attempt.expiry import StartDeadline
 from echomq.engine.worker.attempt.outcome import (
@@ -114,6 +114,7 @@ class JobPreparer:
         self._resolver = resources.resolver
         self._queue = queue
         self._features = features
+        self._is_pooled = queue.keys.queue in resources.pooled_queues
         self._fetch = queue.fetch
         self._keyring = queue.keyring
         self._server_clock = resources.server_clock
@@ -137,6 +138,7 @@ class JobPreparer:
         invoker = self._decode_on_loop(job, None)
         if job.request is None:
             return invoker
+        self._route(job)
         envelope = job.request.envelope
         # The first two cases need a request (see `_load_tick`). Decoding may also have added an attachment for a limit.
         if envelope.scheduled or envelope.expires_in_ms is not None or (job.attachments and _delays_start(job)):
@@ -185,10 +187,22 @@ class JobPreparer:
         # The worker's `max_jobs` has not counted this job yet, because an attachment could have refused it.
         if job.take_from_limit is not None and not job.take_from_limit(1):
             raise EndAttempt(ReleaseAction())
-        # A process task has a process to itself anyway, so it needs no isolation here.
-        if info is not None and invoker.kind is not TaskKind.PROCESS and self._is_suspect(job, info):
+        self._route(job)
+        # A job in a task process has that process to itself anyway, so it needs no isolation here.
+        if info is not None and not job.uses_task_process and self._is_suspect(job, info):
             await self._isolate(job, info)
         return invoker
+
+    def uses_task_process(self, task: TaskDefinition) -> bool:
+        """Return whether a job of `task` that starts now runs in a task process, and not in the worker process."""
+        if (processes := self._features.processes) is None:
+            return False
+        if not task.is_exclusive:
+            return task.kind is TaskKind.PROCESS
+        return self._is_pooled and processes.pool.can_run_exclusive and task.batch is None
+
+    def _route(self, job: ActiveJob) -> None:
+        job.uses_task_process = job.request is not None and self.uses_task_process(job.request.definition)
 
     def _set_deadline(self, job: ActiveJob, remaining_ms: int, info: AttemptInfo | None) -> None:
         """Set the time by which the job must start, and raise `EndAttempt` if that time has passed.

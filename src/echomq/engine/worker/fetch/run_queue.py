@@ -27,7 +27,7 @@ from typing import Any, Final
 
 from echomq._utils.clock import Clock
 from echomq._utils.text import pluralize
-from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.ack.acker import Acker
 from echomq.engine.worker.attempt.outcome import AckAction, DeferAction
 from echomq.engine.worker.attempt.state import Event
@@ -101,8 +101,6 @@ class RunQueue:
         self._context_vars = copy_context()
         self._check_timer: asyncio.TimerHandle | None = None
         self._is_wake_scheduled = False
-        self._kinds = {task.kind for task in tasks}
-        self._uses_processes = TaskKind.PROCESS in self._kinds and attempts.processes is not None
         self._is_short_of_processes = False
         self._only_batches = {task.batch is not None for task in tasks} == {True}
         # Either flag stops fetching. An operator sets the first, and `siblings/probation.py` sets the second.
@@ -115,6 +113,8 @@ class RunQueue:
         self.waiting: OrderedDict[ActiveJob, int] = OrderedDict()  # A dict is slow to drain from the front.
         observers = [feature for feature in features if feature.observes_jobs]
         self.executor = Executor(resources, queue, attempts, self, observers)
+        in_processes = {self.executor.preparer.uses_task_process(task) for task in tasks}
+        self._uses_processes, self._only_processes = True in in_processes, in_processes == {True}
         self.share = ShareMeter(queue, self.executor.running)
         self.capacity = Capacity(
             self.free,
@@ -264,7 +264,6 @@ class RunQueue:
 
         A caller can route a job to any queue. Without the limit, this worker would keep claiming and releasing the job.
         """
-        self._kinds.add(TaskKind.PROCESS)
         self._uses_processes = True
         self.executor.watch_processes(self._on_process_limit_changed, self.slots.process_turns)
 
@@ -417,7 +416,7 @@ class RunQueue:
         if not self._uses_processes:
             return free
         limit = self.executor.process_fetch_limit(
-            only_processes=len(self._kinds) == 1,
+            only_processes=self._only_processes,
             has_backlog=not self._queue.fetch.is_idle,
             is_prefetching=self.slots.is_prefetching(),
         )

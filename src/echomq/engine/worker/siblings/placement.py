@@ -299,7 +299,7 @@ class Placement:
             for consumer in self._consumers:
                 consumer.run_queue.resize(self._part)
         if (processes := self._processes) is not None and (total := self._options.process_pool_size):
-            processes.resize(self._siblings.task_process_limit(total), max_ready=self._part)
+            processes.resize(self._siblings.task_process_limit(total), max_ready=1)
             self._own[TASK_PROCESSES] = max(processes.size, processes.busy)
 
     def _update_within(self, delay_s: float) -> None:

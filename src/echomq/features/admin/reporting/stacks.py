@@ -81,4 +81,4 @@ class StackReader:
             return format_thread_stack(job.thread_id)
         if self._is_on_loop(job):
             return format_thread_stack(self._loop_thread_id)
-        return None if job.is_process_task else format_task_stack(task)
+        return None if job.uses_task_process else format_task_stack(task)
