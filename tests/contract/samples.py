@@ -12,6 +12,7 @@ from echomq.protocol.ack.calls import bury, complete, complete_many, complete_re
 from echomq.protocol.ack.records import Retention
 from echomq.protocol.attempt.calls import (
     add_log,
+    clear_crashes,
     extend,
     extend_many,
     get_attempt_info,
@@ -419,6 +420,7 @@ SAMPLES: Final = (
     ),
     Sample("has_dependents", lambda c: (_child(c), has_dependents(c.keys, [J2, J1]))),
     Sample("mark_started", lambda c: (_child(c, 3, prefetched=b"3"), mark_started(c.keys, [(J1, Token(3))]))),
+    Sample("clear_crashes", lambda c: (_child(c), clear_crashes(c.keys, J1, _ONE))),
     Sample("mark_stopping", lambda c: (_child(c, 3), mark_stopping(c.keys, [(J1, Token(3))]))),
     Sample("save_step late", lambda c: (c.seed().pending(J1, 1), save_step(c.keys, J1, _ONE, _NAP))),
     Sample("save_step", lambda c: (_child(c, steps=b"1 5"), save_step(c.keys, J1, _ONE, _NAP))),

@@ -3,12 +3,12 @@
 import pytest
 
 from echomq.protocol.ack.calls import release, retry
-from echomq.protocol.attempt.calls import get_attempt_info
+from echomq.protocol.attempt.calls import clear_crashes, get_attempt_info
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.jobs.calls import reprocess
 from echomq.protocol.maintenance.calls import reap
 from echomq.protocol.maintenance.records import Reaped
-from echomq.protocol.records import Token
+from echomq.protocol.records import Stale, Token, Updated
 from tests.support.case import Case
 from tests.support.jobs import J1, RED
 
@@ -76,6 +76,14 @@ def test_retry_counts_a_reported_crash_once(case: Case, crashed: bool, expected:
     assert case.body.run(get_attempt_info(case.keys, [J1])) == (
         AttemptInfo(J1, 0, crashes=expected, known_crashes=int(crashed), last_error="boom"),
     )
+
+
+def test_only_the_current_attempt_clears_the_crashes(case: Case) -> None:
+    case.given(case.seed().active(J1, 4, expires=1, crashes=2, known_crashes=1))
+    case.assert_no_change(clear_crashes(case.keys, J1, Token(3)), Stale(J1))
+    call = clear_crashes(case.keys, J1, Token(4))
+    case.assert_step(call, Updated(J1), case.seed().active(J1, 4, expires=1, crashes=0))
+    case.assert_no_change(call, Updated(J1))
 
 
 def test_release_counts_a_crash_once_but_no_attempt(case: Case) -> None:

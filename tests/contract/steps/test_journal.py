@@ -123,14 +123,13 @@ def test_duration_of_a_step_runs_from_its_first_write_to_its_last(case: Case) ->
     assert fields[b"step:a"] == b"1 cursor 2 0+%d 3" % (2 * HOUR)
 
 
-@pytest.mark.parametrize(
-    ("kind", "crashes"), [(RecordKind.RESULT, 0), (RecordKind.CURSOR, 0), (RecordKind.CHECKPOINT, 1)]
-)
-def test_step_resets_the_crash_count(case: Case, kind: RecordKind, crashes: int) -> None:
+@pytest.mark.parametrize("kind", [RecordKind.RESULT, RecordKind.CURSOR, RecordKind.CHECKPOINT])
+@pytest.mark.parametrize(("is_progress", "crashes"), [(True, 0), (False, 1)])
+def test_progress_resets_the_crash_count(case: Case, kind: RecordKind, is_progress: bool, crashes: int) -> None:
     start(case)
     case.body.run(release(case.keys, J1, ONE, crashed=True))
     case.body.run(gclaim(case.keys, lease_ms=HOUR))
-    case.body.run(save_step(case.keys, J1, TWO, NewRecord("a", kind, b"1")))
+    case.body.run(save_step(case.keys, J1, TWO, NewRecord("a", kind, b"1", is_progress=is_progress)))
     [info] = case.body.run(get_attempt_info(case.keys, [J1]))
     assert getattr(info, "crashes", None) == crashes
 

@@ -17,7 +17,7 @@ from echomq.features.workflows.queue_aio import store_draft
 from echomq.protocol import Completion, NewSchedule, UniqueKey
 from echomq.protocol.ack.calls import complete, complete_recorded
 from echomq.protocol.ack.records import Retention
-from echomq.protocol.attempt.calls import get_attempt_info, mark_started, mark_stopping
+from echomq.protocol.attempt.calls import clear_crashes, get_attempt_info, mark_started, mark_stopping
 from echomq.protocol.claim.calls import wake
 from echomq.protocol.enqueue.calls import sweep_unique
 from echomq.protocol.gates.calls import admit, advance_gates, block, sweep_gates
@@ -166,6 +166,7 @@ class Tour:
         await jobs.router.run_for_job(save_step, job_id, token, NewRecord("a", RecordKind.RESULT), 1 << 20)
         await jobs.router.run_for_job(load_journal, job_id)
         await jobs.signal(job_id, "go")
+        await jobs.router.run_for_job(clear_crashes, job_id, token)
         await jobs.router.run_for_job(save_failures, job_id, token, b"")
         await jobs.router.run_on_only_shard(watch_many, "tour", [job_id])
         await jobs.router.run_on_only_shard(watch_many, "tour", [job_id])

@@ -11,6 +11,7 @@ from echomq.protocol import Completion, NewJob, NewSchedule
 from echomq.protocol.ack.calls import MAX_ERROR_BYTES, bury, complete, complete_many, delay, release, retry
 from echomq.protocol.attempt.calls import (
     add_log,
+    clear_crashes,
     extend,
     extend_many,
     get_attempt_info,
@@ -85,6 +86,7 @@ TOKENS: dict[str, Callable[[Any], Call[object]]] = {
     "bury": lambda token: bury(KEYS, JOB, token, error=""),
     "save_step": lambda token: save_step(KEYS, JOB, token, NewRecord("checkpoint", RecordKind.CHECKPOINT, b"")),
     "mark_started": lambda token: mark_started(KEYS, [(JOB, token)]),
+    "clear_crashes": lambda token: clear_crashes(KEYS, JOB, token),
     "mark_stopping": lambda token: mark_stopping(KEYS, [(JOB, token)]),
     "update_progress": lambda token: update_progress(KEYS, JOB, b"", token=token),
 }

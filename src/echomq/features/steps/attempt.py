@@ -180,12 +180,12 @@ class StepBackend(ABC):
     def _record_journal(self, job: ActiveJob, written: NewRecord | None, reply: JournalReply) -> None:
         """Keep the records of a reply on the job, and update the job's counters as the server has.
 
-        After a write that is progress, the job's earlier attempts no longer count toward `max_attempts`.
+        After a write that is progress, the job's earlier attempts and crashes no longer count toward its limits.
         """
         if not isinstance(reply, Journal):
             return
-        if written is not None and written.is_progress and job.retries:
-            job.earlier = job.earlier._replace(uncounted=job.token - 1)
+        if written is not None and written.is_progress and (job.retries or job.earlier.crashes):
+            job.earlier = job.earlier._replace(uncounted=job.token - 1, crashes=0)
         if written is not None and written.kind is RecordKind.CHECKPOINT:
             # The history shows whether a job had a checkpoint, so the worker process needs this for a task process too.
             job.checkpoint_data = written.value

@@ -79,7 +79,7 @@ failover has lost an earlier record of this attempt.
 """
 
 _MAX_CHECKPOINT_RESETS: Final = 1_000
-"""A new checkpoint resets a job's count of attempts, but only during this many claims, so that retries end."""
+"""A new checkpoint resets a job's attempts and crashes, but only during this many claims, so that retries end."""
 _TOO_MANY: Final = f"cannot be stored: a job can have {MAX_RECORDS:,} steps. Use `ctx.iterate`, or several jobs"
 _TOO_LARGE: Final = (
     "cannot be stored: the job's results are too large. Return references, or raise `EchoMQ(max_payload_bytes=...)`"

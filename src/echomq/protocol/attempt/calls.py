@@ -123,6 +123,14 @@ def mark_stopping(keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]]) -> Call[
     return MARK_STOPPING.for_queue(keys, tuple(args), decode_job_ids)
 
 
+CLEAR_CRASHES = Transition(name="clear_crashes", keys=("job",), args=("token",), idempotent=True)
+
+
+def clear_crashes(keys: QueueKeys, job_id: JobId, token: Token) -> Call[Updated | Gone | Stale]:
+    """Reset the count of crashes of a job that has run alone without crashing. Safe to retry."""
+    return CLEAR_CRASHES.for_job(keys, job_id, (check_token(token),), status_decoder(job_id, UPDATE_VERDICTS))
+
+
 HAS_DEPENDENTS = Transition(
     name="has_dependents", keys=("base",), args=(), more_args=("id",), idempotent=True, effect="read"
 )

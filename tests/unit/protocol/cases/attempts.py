@@ -4,6 +4,7 @@ from echomq.protocol import Claimed, Completed, Completion, Corrupt, Dead, Empty
 from echomq.protocol.ack.calls import bury, complete, complete_many, delay, release, retry
 from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.attempt.calls import (
+    clear_crashes,
     extend,
     extend_many,
     get_attempt_info,
@@ -13,7 +14,7 @@ from echomq.protocol.attempt.calls import (
 )
 from echomq.protocol.attempt.records import AttemptInfo, Extended, NotExtended
 from echomq.protocol.claim.calls import claim, take, wake
-from echomq.protocol.records import Token
+from echomq.protocol.records import Token, Updated
 from tests.unit.protocol.cases.base import BASE, JOB, JOB_GONE, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]
@@ -128,6 +129,7 @@ CASES: tuple[CallCase, ...] = (
         (JOB_GONE, Gone(JOB)),
         (STALE, Stale(JOB)),
     ),
+    call_case(clear_crashes(KEYS, JOB, TOKEN), "$", (3,), (1, Updated(JOB)), (-1, Gone(JOB)), (STALE, Stale(JOB))),
     call_case(mark_stopping(KEYS, [(JOB, TOKEN)]), "active", (BASE, JOB, 3), ([], ()), ([JOB.encode()], (JOB,))),
     call_case(
         mark_started(KEYS, [(JOB, TOKEN)], once={JOB}),

@@ -29,10 +29,10 @@ cancelled, the server gives it a further attempt to run its *undos*, the functio
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import Final, Protocol, assert_never
+from typing import Final, Protocol, assert_never, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -84,7 +84,7 @@ from echomq.protocol.ack.calls import (
     retry,
 )
 from echomq.protocol.ack.records import Abandoned, Delayed, Released
-from echomq.protocol.attempt.calls import get_attempt_info
+from echomq.protocol.attempt.calls import clear_crashes, get_attempt_info
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.gates.calls import block
 from echomq.protocol.ids import JobId
@@ -485,19 +485,28 @@ class Acker(Service):
 async def send_ack(queue: QueueResources, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
     """Send a single ack and its history record, without retries, and return the server's verdict."""
     job, action = ack.job, ack.action
-    failures = history.failures(job, action.error) if isinstance(action, RetryAction | BuryAction) else None
-    if failures is None or is_cancellation(action):
-        return await _send_action(queue, ack, history)
 
-    async def save() -> None:
+    async def record(what: str, request: Callable[[], Awaitable[object]]) -> None:
         try:
-            await queue.run(save_failures, job.job_id, job.token, failures)
+            await request()
         except EchoMQError as error:  # If the ack fails too, both are sent again.
-            LOG.debug("Queue %s: failed to record the error of %r: %s", job.queue, job, error)
+            LOG.debug("Queue %s: failed to record the %s of %r: %s", job.queue, what, job, error)
 
-    # The calls are pipelined in this order, so the record is stored by the time the job is retried or dead.
-    _, verdict = await asyncio.gather(save(), _send_action(queue, ack, history))
-    return verdict
+    records = []
+    failures = history.failures(job, action.error) if isinstance(action, RetryAction | BuryAction) else None
+    if failures is not None and not is_cancellation(action):
+        records.append(record("error", lambda: queue.run(save_failures, job.job_id, job.token, failures)))
+    if job.is_suspect and job.has_started and _continues_without_crash(action):
+        records.append(record("clean run", lambda: queue.run(clear_crashes, job.job_id, job.token)))
+    if not records:
+        return await _send_action(queue, ack, history)
+    # The calls are pipelined in this order, so the records are stored by the time the job is claimed again or dead.
+    *_, verdict = await asyncio.gather(*records, _send_action(queue, ack, history))
+    return cast("AckVerdict", verdict)
+
+
+def _continues_without_crash(action: AckAction) -> bool:
+    return isinstance(action, DeferAction) or (isinstance(action, RetryAction | ReleaseAction) and not action.crashed)
 
 
 async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryWriter) -> AckVerdict:

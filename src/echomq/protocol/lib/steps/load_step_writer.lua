@@ -12,7 +12,7 @@
 -- maxmemory. If the step is progress, the function has three more effects:
 --
 --   - Earlier attempts no longer count against the job's attempt limit. `unspent` holds their number.
---   - Earlier crashes are forgotten, unless the step is a checkpoint, which a job could change forever.
+--   - Earlier crashes are forgotten. So are the pauses that the job has caused, unless the step is a checkpoint.
 --   - If the step stands for work, unlike a sleep or a wait, the job can no longer expire and be left half done.
 --@use load_attempt
 --@use set_wait
@@ -48,8 +48,11 @@ local function load_step_writer(base, active_key, id, token, after)
         redis.call('HSET', job_key, 'unspent', format_int(earlier_attempts))
       end
     end
+    if is_progress then
+      redis.call('HDEL', job_key, 'crashes', 'known_crashes')
+    end
     if is_progress and kind ~= 'checkpoint' then
-      redis.call('HDEL', job_key, 'crashes', 'known_crashes', 'rate_limits')
+      redis.call('HDEL', job_key, 'rate_limits')
     end
     if is_progress and WORK_KINDS[kind] then
       redis.call('HSET', job_key, 'no_expiry', 1)
