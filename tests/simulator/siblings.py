@@ -16,7 +16,7 @@ from random import Random
 from echomq import EchoMQ, WorkerOptions
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.engine.worker.shutdown import ShutdownPhase
-from echomq.engine.worker.siblings.table import ALL_QUEUES, IS_CONTENDED, Siblings, SiblingTable, fields_by_queue
+from echomq.engine.worker.siblings.table import ALL_QUEUES, Siblings, SiblingTable, fields_by_queue
 from echomq.testing.server.store import Store
 from echomq.wiring.worker import ManagedWorker
 from tests.simulator.history import History, Problem
@@ -25,7 +25,7 @@ from tests.simulator.world.network import Network
 from tests.simulator.world.runtime import virtual_runtime
 from tests.simulator.world.server import Server
 
-_FAULTS = ("freeze", "partition", "outage", "kill", "pause", "drain", "contend", "contend")
+_FAULTS = ("freeze", "partition", "outage", "kill", "pause", "drain", "none", "none")
 _ROUNDS = 5
 _FAULT_S = 8
 _POLL_INTERVAL_S = 1
@@ -175,8 +175,6 @@ class SiblingSimulation:
                     loop.call_soon_threadsafe(lambda: member.worker.set_suspended(is_suspended=True))
             case "drain":
                 member.worker.shut_down(ShutdownPhase.DRAINING)
-            case "contend":
-                self._table.row(member.position)[IS_CONTENDED] ^= 1
 
     async def _direct(self) -> None:
         app, random = self._create_app(), self._random
@@ -188,7 +186,8 @@ class SiblingSimulation:
         watching = asyncio.create_task(self._watch(app))
         for _ in range(_ROUNDS):
             fault, number = random.choice(_FAULTS), random.choice(list(self._members))
-            self._inject("contend" if number == healthy else fault, number)
+            if number != healthy:
+                self._inject(fault, number)
             queue, seconds = random.choice(self._queues), random.choice((0.002, 0.5, 2))
             slots = self._options.queue_concurrency.get(queue, self._options.concurrency)
             calls = [

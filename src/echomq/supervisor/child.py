@@ -49,7 +49,6 @@ from echomq.supervisor.exit import REASON_STUCK, ExitReport, WorkerExitCode
 from echomq.supervisor.health import HealthReport
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.metrics_report import ExitCause, MetricsReport
-from echomq.supervisor.release import ModuleFiles
 from echomq.supervisor.starter import NewProcess
 from echomq.supervisor.watchdog import Watchdog, is_suspended
 
@@ -90,7 +89,7 @@ _STATE_BY_PHASE: Final = {
 class ChildListener(Protocol):
     """Receives what a worker process tells its supervisor."""
 
-    def handle_ready(self, child: "ChildProcess", code: ModuleFiles) -> None:
+    def handle_ready(self, child: "ChildProcess") -> None:
         """Answer a process that has loaded the application."""
 
     def handle_control(self, state: DesiredState) -> None:
@@ -155,9 +154,7 @@ class ChildProcess:
             files.callback(os.close, assignment_fd)
             self.position = siblings.add(number)
             files.callback(siblings.remove, self.position)
-            assignment = Assignment(
-                config, control, number - 1, self.position, os.getpid(), process.expected_code or {}
-            )
+            assignment = Assignment(config, control, number - 1, self.position, os.getpid())
             os.pwrite(assignment_fd, msgspec.json.encode(assignment), 0)
             process.send_files(self._table.fd, siblings.fd, lock_fd, self._crash_fd, assignment_fd)
             self._files = files.pop_all()
@@ -432,7 +429,7 @@ class ChildProcess:
                 self._ready_at, self.fork_server_pid = SYSTEM_CLOCK.monotonic(), ready.fork_server_pid
                 self.rotating_files, self.embedded_dir = ready.rotating_files, ready.embedded_dir
                 self._advance(ProcessState.SERVING)
-                self._listener.handle_ready(self, ready.code)
+                self._listener.handle_ready(self)
                 LOG.info("%s started", self)
             case CredentialsUpdate(credentials):
                 self._credentials = credentials

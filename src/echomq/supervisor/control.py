@@ -33,7 +33,6 @@ from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.exit import ExitReport
 from echomq.supervisor.health import HealthReport
 from echomq.supervisor.metrics_report import MetricsReport
-from echomq.supervisor.release import ModuleFiles
 
 _SEND_TIMEOUT_S: Final = 10
 
@@ -47,8 +46,6 @@ class Assignment(msgspec.Struct, frozen=True):
         index: The process's `ECHOMQ_PROCESS_INDEX`. A replacement gets the index of the process that it replaces.
         position: The process's row in the `SiblingTable`, the shared memory in which the processes see each other.
         supervisor_pid: The supervisor's pid. With `--preload`, the parent process may be the fork server instead.
-        expected_code: For a process that `--processes auto` adds, the module files that the other processes have
-            imported. The new process refuses to start if its own differ. Empty for any other process.
     """
 
     config: RuntimeConfig
@@ -56,7 +53,6 @@ class Assignment(msgspec.Struct, frozen=True):
     index: int
     position: int
     supervisor_pid: int
-    expected_code: ModuleFiles
 
 
 class HealthRequest(msgspec.Struct, frozen=True, tag=True):
@@ -106,8 +102,6 @@ class WorkerReady(msgspec.Struct, frozen=True, tag=True):
     key_prefixes: list[bytes]
     """The `QueueKeys.base` of each queue, by its number in the `JobTable`."""
     has_credentials_callback: bool = False
-    code: ModuleFiles = {}
-    """What the process has imported, unless the number of processes is fixed."""
     fork_server_pid: int | None = None
     """With `--preload`, the parent of the process's task processes."""
     rotating_files: list[str] = []

@@ -20,9 +20,6 @@ from typing import Final
 
 from echomq.features.task_processes.subprocesses import Launch, current_directory, require_directory
 
-ModuleFiles = dict[str, tuple[int, int, int]]
-"""The inode, the size and the modification time in nanoseconds of each imported module's file, by module name."""
-
 _PATH_VARIABLES: Final = ("PWD", "PATH", "PYTHONPATH", "VIRTUAL_ENV")
 
 

@@ -1,8 +1,7 @@
 """Gets the supervisor a new worker process: a fresh interpreter or, with `--preload`, a fork.
 
 A *release* is one deployed version of the application. A replacement process loads the release that is current when it
-starts. A process that `--processes auto` adds *joins* the running processes instead, and has to load the same release
-as they did.
+starts.
 
 With `--preload`, the first process of a release is still a fresh interpreter. It imports the application and leaves a
 *fork server* behind, which is an idle copy of itself. All later processes of that release are forks of that server.
@@ -17,7 +16,6 @@ from echomq.features.task_processes.fork_server import ForkClient, ForkedChild
 from echomq.features.task_processes.subprocesses import ChildInterpreter, Launch
 from echomq.supervisor.launcher import Launcher
 from echomq.supervisor.log_config import LOG
-from echomq.supervisor.release import ModuleFiles
 
 
 class NewProcess(NamedTuple):
@@ -27,12 +25,10 @@ class NewProcess(NamedTuple):
         child: The process and its channels.
         fork_sockets: Empty without `--preload`. Otherwise, the socket on which the process asks the fork server for
             forks. The process that will leave the fork server behind also gets the server's end, as a second socket.
-        expected_code: For a joining process, the module files that the running processes have imported.
     """
 
     child: ChildInterpreter | ForkedChild
     fork_sockets: tuple[socket.socket, ...] = ()
-    expected_code: ModuleFiles | None = None
 
     def send_files(self, *fds: int) -> None:
         """Send the process its file descriptors, after which it loads the application. Raises `OSError`.
@@ -70,7 +66,6 @@ class ProcessStarter:
         self._launcher = launcher
         self._preload = preload
         self._location: _CodeLocation | None = None
-        self._code: ModuleFiles = {}
         self._forks: ForkClient | None = None
         self._is_importing = False  # Whether the process that will leave the fork server behind is still starting.
 
@@ -79,34 +74,29 @@ class ProcessStarter:
         """Whether the next process is a fork, which shares the memory of the import."""
         return self._forks is not None
 
-    async def start(self, *, is_added: bool) -> NewProcess:
-        """Start a process in the current release, or if `is_added`, in that of the running processes. Raises `OSError`.
+    async def start(self) -> NewProcess:
+        """Start a process in the current release. Raises `OSError`.
 
         A fork has to wait until the first process has imported the application, or has exited.
         """
         while True:
-            is_joining = is_added and self._location is not None  # After a reset, there is no release to match.
-            launch = self._choose_location(is_joining=is_joining).launch
+            if (location := self._locate()) != self._location:
+                self.reset()
+                self._location = location
             if (forks := self._forks) is None:
-                return self._start_interpreter(launch, is_joining=is_joining)
+                return self._start_interpreter(location.launch)
             if (forked := await self._fork(forks)) is not None:
                 return NewProcess(forked, (forks.socket.dup(),))
 
-    def record_ready(self, code: ModuleFiles) -> None:
-        """Note that a process has loaded this code. The import is over, so a slow fork server now counts as hung."""
-        self._code, self._is_importing = code, False
+    def record_ready(self) -> None:
+        """Note that the import is over, so that a slow fork server counts as hung."""
+        self._is_importing = False
 
     def reset(self) -> None:
         """Have the next process import the current release. The fork server exits after its last process."""
-        self._location, self._code = None, {}
-        self._forget_fork_server()
-
-    def _choose_location(self, *, is_joining: bool) -> _CodeLocation:
-        if self._location is None or not is_joining:
-            if (location := self._locate()) != self._location:
-                self.reset()
-            self._location = location
-        return self._location
+        if self._forks is not None:
+            self._forks.close()
+            self._forks = None
 
     async def _fork(self, forks: ForkClient) -> ForkedChild | None:
         """Return a fork, or None to try again. A server that has died or hangs is forgotten."""
@@ -123,25 +113,19 @@ class ProcessStarter:
                 NewProcess(forked).discard()
             return None
         if forked is None:
-            self._forget_fork_server()
+            self.reset()
         return forked
 
-    def _start_interpreter(self, launch: Launch, *, is_joining: bool) -> NewProcess:
-        expected_code = self._code if is_joining else None
+    def _start_interpreter(self, launch: Launch) -> NewProcess:
         if not self._preload:
-            return NewProcess(self._launcher.start(launch), (), expected_code)
+            return NewProcess(self._launcher.start(launch))
         with contextlib.ExitStack() as on_failure:
             client, server = map(on_failure.enter_context, socket.socketpair())
             sockets = on_failure.enter_context(client.dup()), server
-            process = NewProcess(self._launcher.start(launch), sockets, expected_code)
+            process = NewProcess(self._launcher.start(launch), sockets)
             on_failure.pop_all()
         self._forks, self._is_importing = ForkClient(client), True
         return process
-
-    def _forget_fork_server(self) -> None:
-        if self._forks is not None:
-            self._forks.close()
-            self._forks = None
 
     def _locate(self) -> _CodeLocation:
         launch, inode = self._launcher.release.locate(), None

@@ -10,8 +10,6 @@ after SIGUSR2 it starts a new process 1 while the old process 1 still serves. Wh
 process *drains*: it takes no more jobs, finishes its running jobs and exits.
 
 - A *retired* process was taken out of service on purpose, as opposed to exiting unexpectedly.
-- An *added* process is an extra process that `--processes auto` starts under load. It is on *probation*: if it keeps
-  failing a task that another process completes, the supervisor gives it up.
 - A *suspect* is a job that may have crashed a process. It runs alone in one process, so that the next crash identifies
   it. If memory may be the cause, the suspect gets the *whole command*, and all other processes stay idle.
 - *Room* is enough free memory for another process.
@@ -51,7 +49,7 @@ from echomq._utils.signals import (
 from echomq.engine.worker.job_table import WORK_LOCK_OFFSET, create_anonymous_file
 from echomq.engine.worker.log_delivery import warn_about_shared_files
 from echomq.engine.worker.shutdown import ShutdownPhase
-from echomq.engine.worker.siblings.table import HAS_FAILED_PROBATION, HAS_PREDECESSOR, SiblingTable
+from echomq.engine.worker.siblings.table import SiblingTable
 from echomq.errors import EmbeddedServerError, ValidationError
 from echomq.features.admin.workers.control import REPLACEMENT_HINT, DesiredState, ReportedControl
 from echomq.features.task_processes.debugging import describe_crash
@@ -61,13 +59,11 @@ from echomq.supervisor.child import ChildProcess, ProcessState
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import Handover, TimedOutJob
 from echomq.supervisor.exit import REASON_OPERATOR, REASON_SIGNAL, ExitReport, WorkerExitCode
-from echomq.supervisor.growth import Growth
 from echomq.supervisor.health import HealthReport, serve_health
 from echomq.supervisor.launcher import Launcher
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.metrics import MetricsRenderer, serve_metrics
 from echomq.supervisor.metrics_report import MetricsAggregator, MetricsReport
-from echomq.supervisor.release import ModuleFiles
 from echomq.supervisor.starter import ProcessStarter
 from echomq.supervisor.watchdog import Watchdog
 
@@ -88,7 +84,7 @@ _SLOW_START_S: Final = 300  # A replacement that takes longer may be waiting for
 
 
 class Supervisor:
-    """Keeps `config.processes` worker processes running, or as many as `Growth` asks for.
+    """Keeps `config.processes` worker processes running, or one for `auto`.
 
     Args:
         config: The settings.
@@ -112,7 +108,6 @@ class Supervisor:
         self._config = config
         self._launcher = launcher
         self._starter = ProcessStarter(launcher, preload=config.preload)
-        self._growth = Growth()
         self._announcement = contextlib.ExitStack()
         self._on_report = on_report
         self._render_metrics = render_metrics
@@ -140,7 +135,6 @@ class Supervisor:
         self._exit_code = WorkerExitCode.OK
         self._total = ExitReport()
         self._started: set[int] = set()  # The numbers of the processes that have ever been ready.
-        self._given_up: set[int] = set()  # The numbers of added processes that are not to be restarted.
 
     async def run(self) -> WorkerExitCode:
         """Run until all processes have exited for good. Call this once, from the main thread."""
@@ -192,12 +186,8 @@ class Supervisor:
     async def _run_processes(self) -> None:
         """Run `_keep_running` for each process number, and make the periodic checks until all of those calls end."""
         async with contextlib.AsyncExitStack() as stack:
-
-            async def add(number: int) -> asyncio.Task[None]:
-                self._given_up.discard(number)
-                return await stack.enter_async_context(in_background(self._keep_running(number)))
-
-            running = {await add(index + 1) for index in range(self._config.processes or 1)}
+            numbers = range(1, (self._config.processes or 1) + 1)
+            running = {await stack.enter_async_context(in_background(self._keep_running(each))) for each in numbers}
             while running:
                 done, running = await asyncio.wait(running, timeout=_POLL_INTERVAL_S)
                 for task in done:
@@ -206,39 +196,13 @@ class Supervisor:
                     child.poll()
                     if child.take_suspect_request():
                         self._replace_for_suspect(child)
-                self._give_up_failing_processes()
                 self._hold_back_suspects()
-                if self._config.processes is None and self._should_grow(len(running)):
-                    running.add(await add(len(running) + 1))
         # After SIGTSTP, wait for a stop signal. If the supervisor exited now, the process manager would restart it.
         if self._is_quiet:
             await self._stopping.wait()
 
-    def _give_up_failing_processes(self) -> None:
-        """Drain an added process that has failed its probation, and do not replace it.
-
-        The processes with higher numbers are drained too, so that the numbers have no gap.
-        """
-        for child in self._children:
-            if child.state is ProcessState.SERVING and self._siblings.row(child.position)[HAS_FAILED_PROBATION]:
-                self._growth.record_failed_probation(str(child), SYSTEM_CLOCK.monotonic())
-                numbers = self._started | {each.number for each in self._children}
-                self._given_up |= {number for number in numbers if number >= child.number}
-                for each in self._children:
-                    if each.number in self._given_up:
-                        each.shut_down(ShutdownPhase.DRAINING, "given up")
-                self._started -= self._given_up
-                self._siblings.record_kept(len(self._started))
-
-    def _should_grow(self, count: int) -> bool:
-        """Return whether to add a process to the `count` that are kept running."""
-        serving = [child for child in self._children if child.state is ProcessState.SERVING]
-        is_steady = len(serving) == count == len(self._started) and not self._desired.paused
-        rows = {child.pid: self._siblings.row(child.position) for child in serving if is_steady}
-        return self._growth.should_add(rows, SYSTEM_CLOCK.monotonic(), self._find_room)
-
-    def _find_room(self, replaced_number: int | None = None) -> memory.Room | None:
-        """Measure the room for the replacement of process `replaced_number`, or for an added process if that is None.
+    def _find_room(self, replaced_number: int) -> memory.Room | None:
+        """Measure the room for the replacement of process `replaced_number`.
 
         Returns None if the memory cannot be read. This does not yield to the event loop, so that two replacements
         cannot both count on the same room.
@@ -266,7 +230,7 @@ class Supervisor:
             free_bytes=memory.available_memory(),
             max_memory_bytes=self._config.max_memory_bytes or 0,
             is_fork=is_fork,
-            is_added=replaced_number is None,
+            is_added=False,
         )
 
     def _replace_for_suspect(self, child: ChildProcess) -> None:
@@ -295,22 +259,18 @@ class Supervisor:
         with contextlib.suppress(BlockingIOError, PermissionError):  # A suspect already has the command.
             fcntl.lockf(self._lock_fd, fcntl.LOCK_SH | fcntl.LOCK_NB if is_held else fcntl.LOCK_UN, 1, WORK_LOCK_OFFSET)
 
-    def _is_being_added(self, number: int) -> bool:
-        """Return whether `--processes auto` is adding this process, and the process has not been ready yet."""
-        return self._config.processes is None and number > 1 and number not in self._started
-
-    def _is_wanted(self, number: int) -> bool:
-        is_given_up = number in self._given_up or (self._is_being_added(number) and self._growth.has_failed)
-        return not (self._stopping.is_set() or self._is_out_of_service or is_given_up)
+    @property
+    def _needs_processes(self) -> bool:
+        return not (self._stopping.is_set() or self._is_out_of_service)
 
     async def _start_child(self, number: int) -> ChildProcess | None:
         """Return a new process, or None if it is no longer needed by the time that it could start."""
         self._launching.add(number)
         try:
-            process = await self._starter.start(is_added=self._is_being_added(number))
+            process = await self._starter.start()
         finally:
             self._launching.remove(number)
-        if not self._is_wanted(number):
+        if not self._needs_processes:
             process.discard()
             return None
         try:
@@ -328,8 +288,6 @@ class Supervisor:
             process.discard()
             raise
         self._children.add(child)  # Before any await, or `_reap` could mistake it for an orphan.
-        is_overlapping = any(each.state is ProcessState.REPLACING for each in self._draining(number))
-        self._siblings.row(child.position)[HAS_PREDECESSOR] = is_overlapping
         for each in self._children:
             each.has_had_siblings |= len(self._children) > 1
         return child
@@ -357,10 +315,6 @@ class Supervisor:
             # This is where the loop waits while the process serves. Any later state, such as EXITED, ends the wait.
             await child.wait_until(ProcessState.REPLACING)
             replaced = [child] if child.has_started else [*filter(self._children.__contains__, replaced), child]
-            if child.is_retired and self._is_being_added(number):
-                # The process was given up, or stopped while starting. `Growth` decides whether to add it again.
-                await supervising
-                break
             if child.is_retired:
                 retired.add(supervising)
                 supervising.add_done_callback(retired.discard)
@@ -396,7 +350,7 @@ class Supervisor:
             False if no new process is needed any more.
         """
         overdue_at, logged = SYSTEM_CLOCK.monotonic() + self._config.drain_timeout, ""
-        while self._is_wanted(number):
+        while self._needs_processes:
             # Start nothing while a suspect has the whole command, because even an idle interpreter takes memory.
             if any(child.has_whole_command for child in self._children):
                 await asyncio.sleep(_POLL_INTERVAL_S)
@@ -482,8 +436,8 @@ class Supervisor:
         retried in a single new process, instead of tying up one new process each.
         """
         timeout_s = self._config.drain_timeout
-        while len(draining := self._draining(number)) > limit and number not in self._given_up:
-            if limit and not (self._stopping.is_set() or self._is_out_of_service):
+        while len(draining := self._draining(number)) > limit:
+            if limit and self._needs_processes:
                 pids = ", ".join(str(child.pid) for child in draining)
                 LOG.warning("Reached --max-draining: process %d is replaced when one of pids %s exits", number, pids)
             await wait_for_any(*(child.wait_until(ProcessState.EXITED) for child in draining), timeout_s=timeout_s)
@@ -498,9 +452,6 @@ class Supervisor:
             self._children.remove(child)
             # Give the process's job slots to the other processes now. `close` frees its row after the recovery.
             self._siblings.exclude(child.position)
-            for other in self._children:
-                if not self._draining(other.number):
-                    self._siblings.row(other.position)[HAS_PREDECESSOR] = False
             self._metrics.remove(child, child.exit_cause)
             if dump := child.read_crash_dump():
                 LOG.error("%s %s", child, describe_crash(child.exit_code, dump))
@@ -549,7 +500,7 @@ class Supervisor:
             self._timed_out.pop(job, None)
         await watchdog.abandon_remaining()
 
-    def handle_ready(self, child: ChildProcess, code: ModuleFiles) -> None:
+    def handle_ready(self, child: ChildProcess) -> None:
         """Implement `ChildListener`."""
         self._announce_worker(child.embedded_dir)
         # A process that was retired while it started replaces nobody. It only needs the reply that it is waiting for.
@@ -557,8 +508,7 @@ class Supervisor:
             child.send(Handover([]))
             return
         self._started.add(child.number)
-        self._siblings.record_kept(self._config.processes or len(self._started))
-        self._starter.record_ready(code)
+        self._starter.record_ready()
         self._failed_starts.clear()
         for other in self._children:
             other.replacement_has_failed = False
@@ -592,12 +542,7 @@ class Supervisor:
         has_failed_to_start = not child.has_started and code != -signal.SIGTERM
         if has_failed_to_start and is_replacement:
             self._report_old_release(f"{child} could not start")
-        if self._is_being_added(child.number):
-            failure = f"{child} {describe_exit(code)} during startup"
-            # An exception, such as a lifespan that cannot reach its database, may be temporary.
-            is_outage = child.has_reported_error and code != WorkerExitCode.USAGE
-            self._growth.record_failure(failure, SYSTEM_CLOCK.monotonic(), is_final=not is_outage)
-        elif has_failed_to_start and not self._config.reload and (is_invalid or not self._started):
+        if has_failed_to_start and not self._config.reload and (is_invalid or not self._started):
             # A replacement would fail in the same way. Exiting lets a deployment notice.
             if code < 0:
                 LOG.error("%s %s during startup", child, describe_exit(code))
@@ -619,9 +564,6 @@ class Supervisor:
 
     async def _retry_start(self, number: int, failure: str, backoff: ExponentialBackoff, wakeup: asyncio.Event) -> None:
         """Wait for the next attempt to start a process, or give up, so that the process manager notices."""
-        if self._is_being_added(number):
-            self._growth.record_failure(failure, SYSTEM_CLOCK.monotonic(), is_final=False)
-            return
         if not (self._config.reload or self._has_working_process()):
             self._failed_starts[number] += 1
         if self._failed_starts[number] < _MAX_FAILED_STARTS:
@@ -736,7 +678,6 @@ class Supervisor:
         Without a `phase`, each process goes on serving until its replacement is ready.
         """
         self._starter.reset()
-        self._growth.reset()
         self._wakeup.set()
         self._wakeup = asyncio.Event()
         for child in self._children:

@@ -1,7 +1,5 @@
 """Tasks that show in which process they run. Each one lasts until its `gate`, a file, exists."""
 
-import fcntl
-import functools
 import os
 import threading
 import time
@@ -69,24 +67,6 @@ def compute(gate: str) -> None:
 @app.task
 def wait(gate: str) -> int:
     _wait(gate, "default")
-    return os.getpid()
-
-
-@functools.cache
-def _lock(path: str) -> None:
-    """Like an embedded database, keep a file locked from its first use until the process exits."""
-    fcntl.lockf(os.open(path, os.O_CREAT | os.O_WRONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
-
-
-@app.task
-def query(database: str) -> int:
-    try:
-        _lock(database.format(pid=os.getpid()))
-    except OSError:
-        emit("failed")
-        raise
-    for _ in range(300_000):
-        pass
     return os.getpid()
 
 

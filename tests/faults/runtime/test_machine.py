@@ -1,8 +1,6 @@
-"""A worker and its machine: the CPUs, the switch interval, a restricted /proc and a folder that disappears."""
+"""A worker and its machine: the CPUs, a restricted /proc and a folder that disappears."""
 
-import asyncio
 import contextlib
-import itertools
 import os
 import shutil
 import signal
@@ -16,8 +14,7 @@ import pytest
 
 from echomq import JobState
 from echomq.features.task_processes.subprocesses import allowed_cpus, available_cpus
-from echomq.supervisor.worker_process.loader import SIBLING_SWITCH_INTERVAL_S, SWITCH_INTERVAL_S
-from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
+from tests.faults.runtime.helpers import ROOT, WorkerCommand, children_of, pid_in, start_worker
 from tests.support.servers import RealServer
 
 pytestmark = pytest.mark.slow
@@ -31,7 +28,7 @@ app = EchoMQ()
 
 @app.task(name={name!r}, queue="mail", executor={executor!r})
 def greet(name: str) -> None:
-    os.write(1, f"{{name}} in {{os.getcwd()}} with {{sys.getswitchinterval():g}}\\n".encode())
+    os.write(1, f"{{name}} in {{os.getcwd()}}\\n".encode())
     while name == "slow" and not os.path.exists("gate"):
         time.sleep(0.01)
     if name == "blocked":  # No interrupt ends this, so the supervisor has to release the job.
@@ -109,22 +106,6 @@ async def test_default_is_one_worker_process_and_one_task_process_per_cpu(projec
         assert [len(children_of(pid)) for pid in children_of(worker.pid)] == [count]
 
 
-@pytest.mark.parametrize(
-    ("flag", "setup", "expected"),
-    [
-        ("--single-process", "", SWITCH_INTERVAL_S),
-        ("--preload", "", SWITCH_INTERVAL_S),
-        ("--processes=1", "sys.setswitchinterval(0.005)", 0.005),
-    ],
-)
-async def test_switch_interval_is_short_unless_the_application_sets_it(
-    project: Project, flag: str, setup: str, expected: float
-) -> None:
-    project.write(setup)
-    async with project.start(flag) as worker:
-        assert float((await project.run(worker, "Ada")).split()[-1]) == expected
-
-
 @pytest.mark.parametrize(("flag", "is_kept"), [("--processes=1", True), ("--reload", False)])
 async def test_first_process_starts_before_the_arguments_are_parsed(
     project: Project, tmp_path: Path, flag: str, *, is_kept: bool
@@ -136,14 +117,6 @@ async def test_first_process_starts_before_the_arguments_are_parsed(
         await project.run(worker, "Ada")
         (serving,) = children_of(worker.pid)
         assert (serving == early) is is_kept
-
-
-async def test_switch_interval_is_long_while_a_process_has_siblings(project: Project) -> None:
-    project.write()
-    async with project.start("--processes=2") as worker, asyncio.timeout(WAIT_TIMEOUT_S):
-        for number in itertools.count():
-            if float((await project.run(worker, f"Ada {number}")).split()[-1]) == SIBLING_SWITCH_INTERVAL_S:
-                break
 
 
 async def test_supervisor_that_fails_to_start_loads_no_application_and_leaves_no_process(project: Project) -> None:
@@ -182,7 +155,7 @@ async def test_replacement_starts_in_the_recreated_folder(project: Project, *, i
         project.write()
         worker.signal(signal.SIGUSR2)
         await worker.wait_for_output("Worker stopped")
-        assert f"in {project.folder} with {SWITCH_INTERVAL_S:g}" in await project.run(worker, "Ada")
+        assert (await project.run(worker, "Ada")).endswith(f"in {project.folder}")
 
 
 @pytest.mark.parametrize("release", ["1", "2"], ids=["recreated", "link switched"])

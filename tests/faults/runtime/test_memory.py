@@ -24,12 +24,11 @@ from tests.support.workers import eventually, until, wait_for_counts
 pytestmark = pytest.mark.slow
 
 MODULE = "tests.faults.runtime.hungry"
-# The other tests may not leave a whole core for each process. Crashes in a row would be restarted ever more slowly.
+# Crashes in a row would be restarted ever more slowly.
 MACHINE = f"""{REPORTED_LIMIT}
 if "-c" in sys.orig_argv and "{MODULE}:app" in sys.orig_argv:
-    from echomq.supervisor import growth, supervisor
+    from echomq.supervisor import supervisor
 
-    growth._MIN_USED_CORES, growth.available_cpus = 0.01, lambda: 8
     supervisor._INITIAL_RESTART_DELAY_MS = supervisor._MAX_RESTART_DELAY_MS = 100
     supervisor._SLOW_START_S = int(os.environ.get("SLOW_START_S", supervisor._SLOW_START_S))
 """
@@ -222,21 +221,6 @@ class TestKills:
 
 
 class TestRoom:
-    async def test_growth_leaves_room_for_what_max_memory_allows(self, container: Container) -> None:
-        async with container.start("--processes=auto", "--max-memory=250M", reported=1024) as worker:
-            await container.tasks.compute.aenqueue_many([(str(container.gate),)] * 8)
-            await worker.wait_for_log("which leaves too little")
-            container.gate.touch()
-            await complete(await container.tasks.leak.aenqueue_many([(20,)] * 60))
-        assert count(worker.log, "Adding worker process") <= 1
-        assert container.limit.peak_bytes < 1024 * MIB
-
-    @pytest.mark.parametrize("flag", ["--processes=auto", "--preload"])
-    async def test_process_with_a_large_program_is_not_copied(self, container: Container, flag: str) -> None:
-        async with container.start(flag, ECHOMQ_PROCESSES="", BROWSER_SIZE="700") as worker:
-            await container.tasks.compute.aenqueue_many([(str(container.gate),)] * 2)
-            assert "more than 512 MiB" in await worker.wait_for_log("dding worker process 2")
-
     @pytest.mark.parametrize("cause", ["USR2", "--max-jobs=1"])
     async def test_old_process_finishes_first_however_long_that_takes(self, container: Container, cause: str) -> None:
         flags = ["--drain-timeout=0.1", *([] if cause == "USR2" else [cause])]

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
+from tests.faults.runtime.helpers import WorkerCommand, children_of, pid_in, start_worker
 from tests.support.servers import RealServer
 
 pytestmark = pytest.mark.slow
@@ -51,23 +51,6 @@ async def test_jobs_that_arrive_together_are_spread(
         await spread.compute.aenqueue_many([(str(gate),)] * count)
         await worker.wait_for_output("computing", times=count)
         assert max(count_by_process(worker, "computing")) <= most
-
-
-@pytest.mark.parametrize(("queues", "waiting"), [("default", 0), ("default,bulk", 6)])
-async def test_short_jobs_avoid_the_process_that_computes(
-    server: RealServer, spread: ModuleType, gate: Path, queues: str, waiting: int
-) -> None:
-    async with start_two(server, queues) as worker:
-        await spread.compute.aenqueue(str(gate))
-        busy_pid, pids = pid_in(await worker.wait_for_output("computing")), []
-        for number in range(waiting):  # The other process then runs more jobs, and is still the better place.
-            await asyncio.sleep(0.2)
-            await spread.export.aenqueue(str(gate))
-            await worker.wait_for_output("began bulk", times=number + 1)
-        for _ in range(40):
-            await asyncio.sleep(0.1)
-            pids.append(await (await spread.wait.aenqueue(OPEN)).aresult(timeout=WAIT_TIMEOUT_S))
-        assert pids.count(busy_pid) <= 2
 
 
 @pytest.mark.parametrize(

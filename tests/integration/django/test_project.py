@@ -87,17 +87,6 @@ def test_single_process_worker_can_be_measured_by_coverage(project: Project, val
     project.python("-m", "coverage", "report", "--fail-under=100")
 
 
-@pytest.mark.parametrize("flag", ["--single-process", pytest.param("--preload", marks=pytest.mark.extended)])
-def test_switch_interval_of_the_settings_wins(project: Project, valkey: RealServer, flag: str) -> None:
-    valkey.execute("FLUSHALL")
-    with (project.path / "settings.py").open("a") as settings:
-        settings.write("import sys\nsys.setswitchinterval(0.02)\n")
-    with (project.path / "demo" / "tasks.py").open("a") as tasks:
-        tasks.write("\n@task\ndef show():\n    import sys\n    print(f'interval {sys.getswitchinterval():g}')\n")
-    project.shell("from demo.tasks import show; show.enqueue()")
-    assert "interval 0.02" in project.manage("echomq", "worker", "--burst", "--processes=auto", flag)
-
-
 def test_task_processes_that_only_using_needs_start_on_demand(project: Project, valkey: RealServer) -> None:
     valkey.execute("FLUSHALL")
     project.manage("migrate", "--run-syncdb", "--skip-checks", "--database=other")

@@ -3,16 +3,11 @@
 A worker process calls `load_app("shop.tasks:app")` when it starts. A mistake becomes a short message, often with a "did
 you mean" hint, and tracebacks start at the user's code. So do the tracebacks of a *lifespan*, which is the
 application's startup and shutdown code.
-
-This module also sets the *switch interval*, which is how long a thread waits for the GIL before Python makes the
-running thread give it up.
 """
 
 import contextlib
 import importlib
-import math
 import operator
-import os
 import pkgutil
 import sys
 import traceback
@@ -31,7 +26,6 @@ from echomq.engine.worker.execution import dependencies
 from echomq.errors import EchoMQError, ValidationError
 from echomq.features.task_processes.subprocesses import require_directory
 from echomq.supervisor.log_config import LOG
-from echomq.supervisor.release import ModuleFiles
 
 _INTERNAL_FRAMES: Final = (
     str(Path(importlib.__file__).parent),
@@ -43,31 +37,6 @@ _INTERNAL_FRAMES: Final = (
 )
 _PACKAGE_DIR: Final = str(Path(__file__).parents[2])
 _MAX_LISTED_NAMES: Final = 10
-_PYTHON_SWITCH_INTERVAL_S: Final = 0.005
-# Our values are slightly above 1 and 5 ms, so that they differ from any that an application would set.
-SWITCH_INTERVAL_S: Final = 0.00101
-"""For a lone worker process, whose short jobs run beside long ones. It costs pure Python a fifth of its throughput."""
-SIBLING_SWITCH_INTERVAL_S: Final = 0.00501
-"""For a worker process that has siblings, which are other worker processes that can take the short jobs."""
-
-
-def shorten_switch_interval() -> None:
-    """Keep a busy thread from stalling the other threads, which wait one interval after each blocking call.
-
-    Call this before `load_app`, so that the application can set its own value. A value other than Python's default is
-    left alone, because `manage.py echomq worker --single-process` has already imported the project by now.
-    """
-    if math.isclose(sys.getswitchinterval(), _PYTHON_SWITCH_INTERVAL_S):
-        sys.setswitchinterval(SWITCH_INTERVAL_S)
-
-
-def adjust_switch_interval(*, has_siblings: bool) -> None:
-    """Use the short interval only while this process is alone, unless the application has set its own value."""
-    unsuitable, suitable = SWITCH_INTERVAL_S, SIBLING_SWITCH_INTERVAL_S
-    if not has_siblings:
-        unsuitable, suitable = suitable, unsuitable
-    if math.isclose(sys.getswitchinterval(), unsuitable):
-        sys.setswitchinterval(suitable)
 
 
 def load_app(target: str) -> EchoMQ:
@@ -81,28 +50,6 @@ def load_app(target: str) -> EchoMQ:
             unexpected exception, its traceback is printed to stderr first.
     """
     return _check_app(target, import_target(target))
-
-
-def identify_code(expected: ModuleFiles) -> ModuleFiles:
-    """Return the files of the imported modules. Raise `ValidationError` if one differs from what is `expected`.
-
-    When `--processes auto` adds a process, `expected` has the files of the running processes. The check keeps the new
-    process from running other code after a deployment has changed the files in place.
-    """
-    code = {}
-    for name, module in list(sys.modules.items()):
-        try:
-            path = object.__getattribute__(module, "__dict__")["__file__"]  # `getattr` would load a lazy module.
-            stat = os.stat(path)  # noqa: PTH116 - a `Path` would triple the time, which delays the start
-        except (AttributeError, KeyError, TypeError, OSError):  # The module has no file.
-            continue
-        code[name] = identity = stat.st_ino, stat.st_size, stat.st_mtime_ns
-        if expected.get(name, identity) != identity:
-            raise ValidationError(
-                f"{path} has changed since the other worker processes started, so this one would run different code."
-                " Restart the worker, or send it SIGUSR2."
-            )
-    return code
 
 
 def import_target(target: str) -> object:

@@ -53,8 +53,7 @@ from echomq.engine.worker.job import JobExecutor
 from echomq.engine.worker.job_table import NO_POSITION, JobTable, TableField
 from echomq.engine.worker.log_delivery import find_rotating_files, start_queueing
 from echomq.engine.worker.shutdown import ShutdownPhase
-from echomq.engine.worker.siblings.contention import watch_contention
-from echomq.engine.worker.siblings.table import SEEN_AT_MS, Siblings, SiblingTable
+from echomq.engine.worker.siblings.table import Siblings, SiblingTable
 from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError, ValidationError
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
@@ -85,16 +84,9 @@ from echomq.supervisor.exit import REASON_STUCK, WorkerExitCode, report_fatal_er
 from echomq.supervisor.launcher import ProcessFiles, receive_files
 from echomq.supervisor.log_config import LOG, configure_logging
 from echomq.supervisor.metrics_report import MetricsReport
-from echomq.supervisor.release import ModuleFiles
 from echomq.supervisor.watchdog import is_suspended
 from echomq.supervisor.worker_process.burst import stop_when_idle
-from echomq.supervisor.worker_process.loader import (
-    adjust_switch_interval,
-    identify_code,
-    load_app,
-    select_queues,
-    shorten_switch_interval,
-)
+from echomq.supervisor.worker_process.loader import load_app, select_queues
 from echomq.supervisor.worker_process.monitors import (
     HealthMonitor,
     Monitor,
@@ -126,11 +118,10 @@ class _Start(NamedTuple):
 
 
 class _Import(NamedTuple):
-    """The application, how long it took to import, and its files if processes may be added."""
+    """The application, and how long it took to import."""
 
     app: EchoMQ
     seconds: float
-    code: ModuleFiles
     fork_server_pid: int | None = None
 
 
@@ -152,7 +143,6 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     # If a suspect needs all worker processes to be idle, wait for it, because the import takes memory.
     join_command(start.files.lock)
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
-    shorten_switch_interval()
     mark_worker_process()
     atexit.register(flush_all_files, os.getpid())  # Registered before the application's hooks, so it runs after them.
     started_at = SYSTEM_CLOCK.monotonic()
@@ -160,8 +150,7 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     imported: _Import | BaseException
     try:
         app = load_app(config.app)
-        code = identify_code(start.assignment.expected_code) if config.processes is None else {}
-        imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, code)
+        imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at)
         if config.preload:
             # Check before the fork too, because the fork server could not run with monkey patches either.
             _exit_if_patched(start)
@@ -286,7 +275,7 @@ class _WorkerProcess:
         imported: _Import,
         fork_server: ForkClient | None,
     ) -> None:
-        self._app, self._code, self._fork_server_pid = imported.app, imported.code, imported.fork_server_pid
+        self._app, self._fork_server_pid = imported.app, imported.fork_server_pid
         self._fork_server = fork_server
         # Only the process that did the import was given the server's end of the socket.
         self._is_fork = fork_server is not None and start.files.fork_server is None
@@ -294,8 +283,7 @@ class _WorkerProcess:
         self._timer = timer
         self._channel = channel
         self._table = JobTable(start.files.table)
-        position = start.assignment.position
-        self._siblings = Siblings(SiblingTable(start.files.siblings), position, may_grow=config.processes is None)
+        self._siblings = Siblings(SiblingTable(start.files.siblings), start.assignment.position)
         self._supervisor_pid = start.assignment.supervisor_pid
         self._queues = select_queues(self._app, config.queues)
         self._command = SupervisedCommand(start.files.lock, self._table)
@@ -380,10 +368,9 @@ class _WorkerProcess:
         log_files, address = find_rotating_files(), state_of(self._app).session.address
         embedded_dir = str(address.state_dir()) if address.url is None else None
         self._channel.send(
-            WorkerReady(connection, prefixes, has_callback, self._code, self._fork_server_pid, log_files, embedded_dir)
+            WorkerReady(connection, prefixes, has_callback, self._fork_server_pid, log_files, embedded_dir)
         )
         await self._handed_over.wait()
-        threading.Thread(target=watch_contention, args=(self._siblings,), name="echomq-contention", daemon=True).start()
 
     async def _check_scripts(self) -> None:
         """Fail the startup if the server forbids Lua scripts, and so can run no job.
@@ -500,7 +487,6 @@ class _WorkerProcess:
         while True:
             self._table[TableField.LOOP_TICKS] += 1
             self._table[TableField.BLOCKING_POSITION] = NO_POSITION
-            adjust_switch_interval(has_siblings=any(row[SEEN_AT_MS] for row in self._siblings.others()))
             # Go idle if a suspect in a sibling asks for that. A process that is still starting does not give way, so
             # the suspect has to wait for it.
             if self._handed_over.is_set():

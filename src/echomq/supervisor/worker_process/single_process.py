@@ -24,7 +24,7 @@ from echomq.supervisor.exit import WorkerExitCode
 from echomq.supervisor.log_config import configure_logging
 from echomq.supervisor.main import print_report, survive_stray_signals
 from echomq.supervisor.worker_process.burst import stop_when_idle
-from echomq.supervisor.worker_process.loader import load_app, select_queues, shorten_switch_interval
+from echomq.supervisor.worker_process.loader import load_app, select_queues
 from echomq.supervisor.worker_process.main import run_event_loop
 from echomq.supervisor.worker_process.monitors import return_freed_memory, run_monitors
 from echomq.supervisor.worker_process.shutdown import ExitReason
@@ -40,7 +40,6 @@ def run_single_process(config: RuntimeConfig) -> int:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
     unblock_signals()
-    shorten_switch_interval()
     export_process_index()
     mark_worker_process()
     app = load_app(config.app)

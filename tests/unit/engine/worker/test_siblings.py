@@ -1,4 +1,4 @@
-"""The table that the worker processes of a command share, and the measurement of contention."""
+"""The table that the worker processes of a command share."""
 
 import os
 import subprocess
@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from echomq.engine.worker.siblings.contention import ContentionMeter
-from echomq.engine.worker.siblings.table import ALL_QUEUES, TASK_PROCESSES, Siblings, SiblingTable
+from echomq.engine.worker.siblings.table import ALL_QUEUES, Siblings, SiblingTable
 
 COMPETE_FOR_ONE_SLOT = """
 import os, sys
@@ -64,28 +63,6 @@ def test_reused_row_starts_empty(table: SiblingTable) -> None:
         table.remove(position)
 
 
-@pytest.mark.parametrize(
-    ("cores", "blocks", "expected"),
-    [
-        pytest.param(1, [2], True, id="pure Python"),
-        pytest.param(0.2, [2], True, id="pure Python on a busy machine"),
-        pytest.param(2, [1], False, id="native code that releases the lock"),
-        pytest.param(0.3, [2, 1, 1], False, id="jobs that mostly wait"),
-        pytest.param(1, [0], True, id="computing, without a count"),
-        pytest.param(0.3, [0], False, id="waiting, without a count"),
-    ],
-)
-def test_contention_follows_the_lock(cores: float, blocks: list[int], *, expected: bool) -> None:
-    meter, verdicts = ContentionMeter(), []
-    for count in blocks * 15:
-        meter.record(elapsed_s=meter.interval_s, cpu_s=cores * meter.interval_s, blocks=count)
-        verdicts.append(meter.is_contended)
-    assert any(verdicts) == meter.is_contended == expected
-    for _ in range(15):
-        meter.record(elapsed_s=meter.interval_s, cpu_s=0, blocks=1)
-    assert (meter.is_contended, meter.interval_s) == (False, ContentionMeter().interval_s)
-
-
 @pytest.mark.parametrize(("total", "part", "while_alone"), [(4, 2, 2), (1, 0, 1)])
 def test_task_processes_stay_divided_while_a_sibling_restarts(total: int, part: int, while_alone: int) -> None:
     table = SiblingTable.create(2)
@@ -94,14 +71,3 @@ def test_task_processes_stay_divided_while_a_sibling_restarts(total: int, part: 
     assert second.task_process_limit(total) == part
     table.remove(first)
     assert second.task_process_limit(total) == while_alone
-
-
-def test_added_process_gets_task_processes_once_it_is_kept_and_they_are_free() -> None:
-    table = SiblingTable.create(2)
-    table.record_kept(1)
-    first, added = (Siblings(table, table.add(number)) for number in (1, 2))
-    first.own[TASK_PROCESSES] = 4
-    assert [first.task_process_limit(4), added.task_process_limit(4)] == [4, 0]
-    table.record_kept(2)
-    first.own[TASK_PROCESSES] = 3  # It is finishing a job.
-    assert [first.task_process_limit(4), added.task_process_limit(4)] == [2, 1]

@@ -7,13 +7,7 @@ from pathlib import Path
 import pytest
 
 from echomq._utils.errors import InvalidAppError
-from echomq.supervisor.worker_process.loader import (
-    SIBLING_SWITCH_INTERVAL_S,
-    SWITCH_INTERVAL_S,
-    adjust_switch_interval,
-    check_queues,
-    load_app,
-)
+from echomq.supervisor.worker_process.loader import check_queues, load_app
 
 BARE = "from echomq import EchoMQ\napp = EchoMQ('valkey://x')\n"
 FILES = {
@@ -116,15 +110,3 @@ def test_warns_about_queue_that_no_task_declares(caplog: pytest.LogCaptureFixtur
     [record] = caplog.records
     assert record.levelname == "WARNING"
     assert "mial (did you mean mail?)" in record.getMessage()
-
-
-@pytest.mark.parametrize("chosen", [None, 0.001, 0.005])
-def test_switch_interval_follows_the_siblings_unless_the_application_has_set_it(chosen: float | None) -> None:
-    original = sys.getswitchinterval()
-    sys.setswitchinterval(chosen or SWITCH_INTERVAL_S)
-    try:
-        for has_siblings, ours in ((True, SIBLING_SWITCH_INTERVAL_S), (False, SWITCH_INTERVAL_S)):
-            adjust_switch_interval(has_siblings=has_siblings)
-            assert sys.getswitchinterval() == pytest.approx(chosen or ours)
-    finally:
-        sys.setswitchinterval(original)

@@ -5,11 +5,6 @@ round trip. The limit follows the measured throughput, so that the prefetched jo
 a worker that finishes 5,000 jobs a second may prefetch 100. If the jobs wait much longer than that, they have become
 slower, and the run queue returns them to the server for other workers.
 
-A process is *contended* if its jobs keep the interpreter lock (the GIL) busy. The jobs take turns with the lock, so
-each holds its slot for several times its CPU time, and looks long. Without prefetching, these jobs would end one at a
-time, and a separate claim and acknowledgement for each would cost a tenth of the core. In a contended process, the CPU
-time therefore decides whether jobs are short.
-
 Prefetching also pauses while the waiting jobs have as many bytes as one claim may return.
 """
 
@@ -24,10 +19,6 @@ _BUFFER_S: Final = 0.02
 _SAMPLE_S: Final = 0.05
 """The shortest interval over which the throughput is measured."""
 _SUSPENSION_S: Final = 10
-# Jobs that are only short by their CPU time end less often, so their buffer and their sample cover more time.
-_CONTENDED_BUFFER_S: Final = 0.1
-_CONTENDED_SAMPLE_S: Final = 0.5
-_MAX_CONTENDED_PER_SLOT: Final = 2
 
 
 class PrefetchLimit:
@@ -41,7 +32,6 @@ class PrefetchLimit:
     Attributes:
         finished: The jobs that have freed a slot since the last sample. The caller increments it.
         waiting_bytes: The size of the payloads that are waiting for a slot. The caller keeps it up to date.
-        is_contended: Whether jobs keep the interpreter lock busy. Only known in the processes of `echomq worker`.
     """
 
     def __init__(self, maximum: int = 0, *, concurrency: int = 1, now_s: Callable[[], float] | None = None) -> None:
@@ -52,7 +42,6 @@ class PrefetchLimit:
         self._limit = 0
         self.finished = 0
         self.waiting_bytes = 0
-        self.is_contended = False
 
     def available(self, waiting: int) -> int:
         """Return how many more jobs may be prefetched, given how many are `waiting` for a slot.
@@ -66,19 +55,9 @@ class PrefetchLimit:
         now_s = self._now_s()
         if (elapsed_s := now_s - self._sampled_at_s) < _SAMPLE_S:
             return
-        per_second, max_contended = self.finished / elapsed_s, _MAX_CONTENDED_PER_SLOT * self.concurrency
+        per_second = self.finished / elapsed_s
         # Jobs are short if each slot finishes at least one job per `_BUFFER_S`.
-        if per_second * _BUFFER_S >= self.concurrency:
-            jobs = int(per_second * _BUFFER_S)
-        elif self.is_contended and elapsed_s < _CONTENDED_SAMPLE_S:
-            self._limit = min(self._limit, max_contended)
-            return
-        # A contended process uses one core, however many slots it has. One job per `_BUFFER_S` in the whole process
-        # therefore means that the jobs are short by their CPU time.
-        elif self.is_contended and per_second * _BUFFER_S >= 1:
-            jobs = min(int(per_second * _CONTENDED_BUFFER_S), max_contended)
-        else:
-            jobs = 0
+        jobs = int(per_second * _BUFFER_S) if per_second * _BUFFER_S >= self.concurrency else 0
         self._limit = min(jobs, self._maximum) if now_s >= self._resumes_at_s else 0
         self._sampled_at_s, self.finished = now_s, 0
 

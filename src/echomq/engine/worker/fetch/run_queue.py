@@ -20,7 +20,7 @@ hold a free slot until the finished job's *successor*, such as the next node of 
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, Final
@@ -74,7 +74,6 @@ class RunQueue:
         batcher: Collects the jobs of batch tasks.
         capacity: Lets the fetcher wait until more jobs may be claimed.
         waiting: The jobs and closed batches that have no slot, oldest first, with the size of their payloads.
-        on_outcome: If set, it is called with the outcome of each job, before the job's slot can be filled again.
     """
 
     def __init__(
@@ -103,10 +102,7 @@ class RunQueue:
         self._is_wake_scheduled = False
         self._is_short_of_processes = False
         self._only_batches = {task.batch is not None for task in tasks} == {True}
-        # Either flag stops fetching. An operator sets the first, and `siblings/probation.py` sets the second.
         self._is_paused = False
-        self._is_held = False
-        self.on_outcome: Callable[[ActiveJob, AckAction], None] | None = None
         self._cached_order: StartOrder | None = None
         self.concurrency = options.concurrency
         self.slots = slots
@@ -155,7 +151,7 @@ class RunQueue:
             if not earlier.is_resolved:
                 earlier.lease.lost_reason = "the job was claimed again"
                 self.executor.stop(earlier, Event.LOSE_LEASE, earlier.lease.lost_reason)
-        is_closed = self._is_paused or self._is_held or self._queue.is_stopping
+        is_closed = self._is_paused or self._queue.is_stopping
         allowed = () if is_late or not may_start or is_closed else jobs
         # While this fetch was in flight, a job raised `RateLimited` to pause its lane. The server does not know of the
         # pause yet, so apply the pause here.
@@ -291,8 +287,6 @@ class RunQueue:
         self._acker.acknowledge(job, action, is_last=not (self.executor.running or self.waiting))
         if type(action) is DeferAction and action.pauses_lane:
             self.release(other for other in self.waiting if job.lane in (None, other.lane))
-        if self.on_outcome is not None:
-            self.on_outcome(job, action)
 
     def free_slot(self, job: ActiveJob) -> None:
         """Give a slot to the next waiting job, or else offer it to the fetchers once any successor is ready."""
@@ -345,13 +339,6 @@ class RunQueue:
         self.release(self.waiting)
         self.wake_fetcher()
 
-    def set_held(self, *, is_held: bool) -> None:
-        """Stop or resume claiming and starting jobs, independently of an operator's pause."""
-        self._is_held = is_held
-        if is_held:
-            self.release(self.waiting)
-        self.wake_fetcher()
-
     def resize(self, concurrency: int) -> None:
         """Size the fetches for the number of slots that this process normally fills."""
         self.concurrency = self.slots.prefetch.concurrency = concurrency
@@ -401,7 +388,7 @@ class RunQueue:
         """Return how many more jobs the backlog of acknowledgements and hooks allows, or 0 if fetching must wait."""
         # An unsent pause is a job's request to pause its lane. A fetch could overtake that request and start more jobs
         # of the lane.
-        if self._acker.unsent_pauses or self._isolation.is_blocking or self._is_paused or self._is_held:
+        if self._acker.unsent_pauses or self._isolation.is_blocking or self._is_paused:
             return 0
         # A corrupt key is failing the acknowledgements. Run no more jobs, because each would stay unacknowledged, and
         # would count as crashed if the worker restarted.

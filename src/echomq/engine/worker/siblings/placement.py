@@ -11,15 +11,10 @@ resizing the process's `SlotPool`:
    or disconnected gets no share, and no jobs are left to it. Only its running jobs count. When a pause of the command
    ends, the processes learn of that one after another, so the first to resume leaves the others their shares for a
    moment.
-2. A process whose interpreter lock (GIL) is contended gives up its share while a sibling has a free lock and a free
-   slot. That sibling may exceed its own share for jobs that arrive one at a time, but not during a backlog, which needs
-   every process.
-3. Within its share, a process claims little more than its least busy sibling runs. The siblings thus take turns to
-   claim ten jobs that arrive together. Rules 2 and 3 ignore a sibling whose jobs fill the `concurrency` of a lifespan
+2. Within its share, a process claims little more than its least busy sibling runs. The siblings thus take turns to
+   claim ten jobs that arrive together. This rule ignores a sibling whose jobs fill the `concurrency` of a lifespan
    (a limit for a resource such as a model), because that sibling may be unable to claim the next job.
-4. A process that has left slots unused for a poll interval fetches anyway, in case it is wrong about a sibling.
-5. An added process in which a task always fails claims nothing while `Probation` finds out whether the task fails in
-   the siblings too.
+3. A process that has left slots unused for a poll interval fetches anyway, in case it is wrong about a sibling.
 
 These rules act on what a process has last read, so two processes may claim a job for the same slot. The command's
 totals hold regardless, because every start goes through `try_start`. The job that loses waits in its process's run
@@ -39,10 +34,8 @@ from echomq.engine.worker.consumer import QueueConsumer
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.slots import SlotPool
 from echomq.engine.worker.options import WorkerOptions
-from echomq.engine.worker.siblings.probation import Probation
 from echomq.engine.worker.siblings.table import (
     ALL_QUEUES,
-    HAS_PREDECESSOR,
     IS_AT_SHARED_CAP,
     IS_AVAILABLE,
     LOAD,
@@ -51,10 +44,8 @@ from echomq.engine.worker.siblings.table import (
     SHARE,
     TASK_PROCESSES,
     THREADS,
-    TOTAL_SLOTS,
     Siblings,
     fields_by_queue,
-    is_contended,
     split_evenly,
 )
 
@@ -118,14 +109,13 @@ class Placement:
         self._consumers = consumers
         self._threads = threads
         self._processes = processes
-        self._probation = Probation(siblings, consumers) if siblings.may_grow or self._own[HAS_PREDECESSOR] else None
         self._loop = asyncio.get_running_loop()
         self._context_vars = copy_context()
         self._timer: asyncio.Handle | None = None
         self._timer_at = inf
         self._part = options.concurrency  # An equal part of the slots, whether or not the siblings are available.
         self._allowed = options.concurrency  # The share, less what the siblings still occupy.
-        self._deferring_since_ms = inf  # Since when this process has left free slots to its siblings (rule 4).
+        self._deferring_since_ms = inf  # Since when this process has left free slots to its siblings (rule 3).
         self._forced_limit = 0  # The slots to fill regardless of the siblings, until a fetch has used the chance.
         self._grace_ends_at_ms = -inf  # Until then, siblings are expected to resume. Infinite during a pause.
 
@@ -155,9 +145,6 @@ class Placement:
         """Count a job that is about to start, unless the command has no slot for it."""
         if self._siblings.try_increment(ALL_QUEUES.running, self.concurrency):
             if queue not in self._caps or self._siblings.try_increment(self._fields[queue].running, self._caps[queue]):
-                if not self._siblings.job_started.is_set():
-                    self._siblings.job_started.set()
-                    self._update_within(_ALONE_INTERVAL_S)
                 return True
             self._own[ALL_QUEUES.running] -= 1
         self._update_within(_WAITING_INTERVAL_S)
@@ -188,7 +175,7 @@ class Placement:
         """Write this process's row, read the others, and resize the pools."""
         pool, now_ms, others = self._pool, SYSTEM_CLOCK.monotonic_ms(), self._siblings.others()
         self._write_row(now_ms)
-        self.has_siblings, pool.prefetch.is_contended = bool(others), is_contended(self._own)
+        self.has_siblings = bool(others)
         awake = [row for row in others if now_ms - row[SEEN_AT_MS] < _FROZEN_AFTER_MS]
         available = [row for row in awake if row[IS_AVAILABLE] or now_ms < self._grace_ends_at_ms]
         total = min(self.concurrency, sum(self._caps.get(queue, self.concurrency) for queue in pool.queues))
@@ -198,10 +185,9 @@ class Placement:
         # `room` is the most slots that this process can have without exceeding the total. A sibling's idle threads
         # count until they have exited, because they may hold database connections.
         room = max(0, unused - sum(map(_count_idle_threads, available)))
-        share, peers = self._find_share(total, available)
-        self._own[SHARE], self._own[TOTAL_SLOTS] = share, total
-        least_load = min((row[LOAD] for row in peers), default=total)
-        # Rule 3: run at most a quarter more jobs than the least busy sibling, plus one.
+        share = self._own[SHARE] = split_evenly(total, self._siblings.number, (row[NUMBER] for row in available))
+        least_load = min((row[LOAD] for row in available if not row[IS_AT_SHARED_CAP]), default=total)
+        # Rule 2: run at most a quarter more jobs than the least busy sibling, plus one.
         limit = min(share, least_load + 1 + least_load // 4, room)
         # Jobs that this process has already claimed cannot be left to a sibling, so make room for them.
         if pool.waiting:
@@ -238,20 +224,8 @@ class Placement:
     def _server_has_more_jobs(self) -> bool:
         return any(consumer.queue.fetch.has_backlog for consumer in self._consumers)
 
-    def _find_share(self, total: int, available: list[memoryview]) -> tuple[int, list[memoryview]]:
-        """Apply rules 1 and 2. Return this process's share, and the siblings that are as good a place for a job."""
-        number = self._siblings.number
-        share = split_evenly(total, number, (row[NUMBER] for row in available))
-        peers = [row for row in available if not row[IS_AT_SHARED_CAP]]
-        free = [row for row in peers if not is_contended(row)]
-        if is_contended(self._own):
-            return (0, []) if any(row[LOAD] < row[SHARE] for row in free) else (share, peers)
-        if self._pool.running >= share and not self._server_has_more_jobs():
-            share = min(self._pool.running + 1, split_evenly(total, number, (row[NUMBER] for row in free)))
-        return share, free
-
     def _force_fetch(self, now_ms: int, *, is_deferring: bool) -> int:
-        """Apply rule 4: return the slots to fill regardless of the siblings, which is 0 except once per poll interval.
+        """Apply rule 3: return the slots to fill regardless of the siblings, which is 0 except once per poll interval.
 
         `is_deferring` means that the command has free slots, which this process is leaving to its siblings.
         """
@@ -276,7 +250,7 @@ class Placement:
     def _resize_slots(self, limit: int, caps: dict[str, int], *, allowed: int) -> None:
         pool, was_allowed, self._allowed = self._pool, self._allowed, allowed
         # A long poll is a blocking fetch, which still asks for the former number of jobs. Interrupt it if the share has
-        # shrunk, but not for the frequent changes of `limit` under rule 3.
+        # shrunk, but not for the frequent changes of `limit` under rule 2.
         if allowed < min(was_allowed, pool.concurrency):
             for consumer in self._consumers:
                 consumer.fetcher.end_long_poll()
@@ -310,8 +284,6 @@ class Placement:
 
     def _on_timer(self) -> None:
         self._timer, self._timer_at = None, inf
-        if self._probation is not None:
-            self._probation.update()
         self.update()
 
 

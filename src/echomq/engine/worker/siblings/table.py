@@ -2,10 +2,10 @@
 
 Those processes are called *siblings*, and share the command's *slots*, each of which runs one job. Each process writes
 its load to its own row, and reads the other rows to decide how many jobs to claim (`placement.py`). The supervisor
-creates the table, adds and removes the rows, and reads them to decide when to add a process.
+creates the table, and adds and removes the rows.
 
 Nobody takes a lock, because a process may be frozen or killed at any point. Each field is an aligned 64-bit word with
-one writer: the supervisor writes the header, `NUMBER` and `HAS_PREDECESSOR`, and a process writes the rest of its row.
+one writer: the supervisor writes the header and `NUMBER`, and a process writes the rest of its row.
 
 The constants below are the positions of the fields within a row, as in `row[LOAD]`.
 """
@@ -31,45 +31,23 @@ SEEN_AT_MS: Final = 1
 """When the process last updated the row, on the system-wide monotonic clock. 0 until the process has started."""
 IS_AVAILABLE: Final = 2
 """Whether the process would claim a job of any queue, given a slot."""
-IS_CONTENDED: Final = 3
-"""Whether the process's threads have to wait for the interpreter lock."""
-LOAD: Final = 4
+LOAD: Final = 3
 """The number of running jobs. During a backlog, the recent peak, since the process refills every slot at once."""
-SHARE: Final = 5
+SHARE: Final = 4
 """The slots that the process would fill if there were enough jobs."""
-TOTAL_SLOTS: Final = 6
-"""The slots that the command can fill, given the caps of its queues."""
-THREADS: Final = 7
+THREADS: Final = 5
 """The process's threads for jobs, including idle ones."""
-TASK_PROCESSES: Final = 8
+TASK_PROCESSES: Final = 6
 """The task processes (subprocesses for `executor="process"`) that the process uses or may use."""
-AWAITING_PROCESSES: Final = 9
+AWAITING_PROCESSES: Final = 7
 """How many of the jobs that wait for another job's result occupy a task process. Used to detect deadlocks."""
-AWAITING_SINCE_MS: Final = 10
+AWAITING_SINCE_MS: Final = 8
 """How recent the process's counts of waiting jobs are. A sibling's deadlock check ignores counts that are too old.
 
 A job that waits for a result notes the time whenever it checks for a deadlock (`wiring/deadlock.py`). This field has
 the oldest of the times that the waiting jobs have last noted.
 """
-FAILING_TASK: Final = 11
-"""The checksum of the name of a task that keeps failing in this process, or 0.
-
-This asks the siblings how their jobs of that task end (`probation.py`). They answer in the next three fields.
-"""
-REPORTED_TASK: Final = 12
-"""The checksum of the task in the process's latest answer, which describes one job of that task."""
-REPORTED_IS_COMPLETED: Final = 13
-"""Whether that job has completed. Otherwise it has failed."""
-REPORTED_START_MS: Final = 14
-"""When that job started."""
-HAS_FAILED_PROBATION: Final = 15
-"""Whether the process cannot run a task that a sibling can, so that the supervisor has to stop the process."""
-HAS_PREDECESSOR: Final = 16
-"""Whether the process's *predecessor* is still alive.
-
-A predecessor is an old process that keeps running jobs while its replacement loads the application.
-"""
-IS_AT_SHARED_CAP: Final = 17
+IS_AT_SHARED_CAP: Final = 9
 """Whether the process runs as many jobs as a *shared cap* allows, and so cannot take another job under that cap.
 
 A lifespan (the application's startup and shutdown code) can set up a resource for several queues, such as a model. The
@@ -104,11 +82,6 @@ _ROW_WORDS: Final = _slot_fields(MAX_QUEUES + 1).running
 def fields_by_queue(capped_queues: Iterable[str]) -> dict[str, SlotFields]:
     """Return the fields of each queue that has a cap. All siblings have the same caps."""
     return {queue: _slot_fields(index) for index, queue in enumerate(sorted(capped_queues), start=1)}
-
-
-def is_contended(row: memoryview) -> bool:
-    """Return whether jobs keep a process's interpreter lock busy. `IS_CONTENDED` stays set briefly after jobs end."""
-    return bool(row[IS_CONTENDED] and (row[LOAD] or row[ALL_QUEUES.running]))
 
 
 def split_evenly(total: int, number: int, other_numbers: Iterable[int]) -> int:
@@ -149,10 +122,7 @@ class SiblingTable:
         return position
 
     def record_kept(self, count: int) -> None:
-        """Publish how many processes the supervisor *keeps*, which means that it replaces them if they exit.
-
-        A process that `--processes auto` is adding does not count until it is ready.
-        """
+        """Publish how many processes the supervisor *keeps*, which means that it replaces them if they exit."""
         self.words[_KEPT] = count
 
     def exclude(self, position: int) -> None:
@@ -172,15 +142,11 @@ class Siblings:
     Attributes:
         own: Its row.
         number: Its number.
-        may_grow: Whether the command chooses the number of its processes itself.
-        job_started: Wakes the thread that keeps `IS_CONTENDED` up to date.
     """
 
-    def __init__(self, table: SiblingTable, position: int, *, may_grow: bool = False) -> None:
-        self.may_grow = may_grow
+    def __init__(self, table: SiblingTable, position: int) -> None:
         self.own = table.row(position)
         self.number = self.own[NUMBER]
-        self.job_started = threading.Event()
         self._table = table
         self._words = table.words
         self._version = -1
@@ -208,7 +174,7 @@ class Siblings:
         """Return how many of the command's `total` task processes this process may have now.
 
         A task process is costly to start and takes memory. The total is therefore divided among the processes that the
-        supervisor keeps, and the parts do not change when a sibling restarts or fails to be added.
+        supervisor keeps, and the parts do not change when a sibling restarts.
 
         With more worker processes than task processes, the highest numbers get a part of zero. Such a process may
         borrow a single task process in place of a missing sibling. `part_of` detects that case, because it divides the

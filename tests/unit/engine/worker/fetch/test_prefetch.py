@@ -27,22 +27,6 @@ def test_limit_follows_throughput(jobs_per_s: int, expected: int) -> None:
     assert Measured().run(jobs=jobs_per_s).available(0) == expected
 
 
-@pytest.mark.parametrize(("jobs_per_s", "expected"), [(49, 0), (50, 5), (120, 12), (499, 20), (5_000, 100)])
-def test_contended_process_prefetches_jobs_that_need_little_cpu_time(jobs_per_s: int, expected: int) -> None:
-    measured = Measured()
-    measured.limit.is_contended = True
-    assert measured.run(jobs=jobs_per_s).available(0) == expected
-
-
-def test_contended_process_takes_a_longer_sample_but_drops_a_high_limit_at_once() -> None:
-    measured = Measured()
-    measured.limit.is_contended = True
-    assert measured.run(jobs=10, seconds=0.1).available(0) == 0
-    assert measured.run(jobs=5_000).available(0) > 20
-    assert measured.run(jobs=1, seconds=0.1).available(0) == 20
-    assert measured.run(jobs=1, seconds=0.5).available(0) == 0
-
-
 def test_zero_maximum_disables_prefetching() -> None:
     assert Measured(maximum=0).run(jobs=100_000).available(0) == 0
 
