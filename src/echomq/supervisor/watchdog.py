@@ -169,19 +169,22 @@ class Watchdog:
         If the cause is in doubt, the running jobs are released and marked as involved in a crash. A job with such marks
         can become a *suspect*, which runs alone so that the next crash identifies it.
 
-        SIGKILL usually means that the memory has run out. In that case, jobs in task processes count as possible causes
-        too. So do the supervisor's other worker processes (`has_had_siblings`), unless they were all kept idle for a
-        suspect (`HAS_WHOLE_COMMAND`).
+        SIGKILL usually means that the memory has run out. In that case, jobs in task processes and the supervisor's
+        other worker processes (`has_had_siblings`) are possible causes too. Either leaves the cause in doubt, unless
+        the job ran alone as a suspect (`HAS_WHOLE_COMMAND`).
         """
         is_killed = exit_code == -signal.SIGKILL
         states = (RecordState.RUNNING, RecordState.IN_TASK_PROCESS) if is_killed else (RecordState.RUNNING,)
         records, timed_out = self._table.records(), self._find_timed_out()
         running = [record for record in records if record.state in states]
         await self._release(timed_out, "timeout")
+        may_be_for_others = is_killed and not self._table[TableField.HAS_WHOLE_COMMAND]
         if len(running) > 1:
             doubt = "while several jobs were running, so another job may be the cause"
-        elif is_killed and has_had_siblings and not self._table[TableField.HAS_WHOLE_COMMAND]:
+        elif may_be_for_others and has_had_siblings:
             doubt = "beside other worker processes, which may have used up the memory"
+        elif may_be_for_others and any(record.state is RecordState.IN_TASK_PROCESS for record in running):
+            doubt = "while its job was running in a task process"
         else:
             doubt = ""
         circumstance = doubt or "while only this job was running"

@@ -23,7 +23,7 @@ from echomq._utils.clock import RandomSource
 from echomq._utils.error_text import split_cause
 from echomq._utils.remote_errors import ExceptionInfo, rebuild_exception
 from echomq.engine.tasks.batch import BatchItem
-from echomq.engine.tasks.retry import Retry, RetryPolicy, unwrap_step_error
+from echomq.engine.tasks.retry import Backoff, Retry, RetryPolicy, unwrap_step_error
 from echomq.engine.worker import sentry
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
@@ -48,6 +48,7 @@ from echomq.errors import JobTimeoutError, TaskProcessExitedError
 from echomq.protocol import Completion
 
 _DEFAULT_POLICY: Final = RetryPolicy()
+_NO_BACKOFF: Final = Backoff.fixed(0)
 _REPLACED: Final = (
     " and did not stop, so its worker process was replaced. Give blocking calls their own timeouts, or run them in a"
     ' task with `executor="process"`, which can be killed. If it was still cleaning up, raise its `hard_timeout`'
@@ -206,6 +207,10 @@ class ActionChooser:
         # An error during preparation did not come from the task, so the task's rules do not apply.
         request = None if job.phase in (Phase.WAITING, Phase.STARTING) else job.request
         policy = _DEFAULT_POLICY if request is None else request.definition.policy
+        is_crash = issubclass(type(error), TaskProcessExitedError)
+        if is_crash and request is not None and request.definition.is_exclusive:
+            # As after a crash of the worker process, `retry_on`, `backoff` and the like have no say.
+            policy = RetryPolicy(max_attempts=policy.max_attempts, backoff=_NO_BACKOFF)
         action: AckAction = action_for_error(
             error,
             policy,
@@ -215,7 +220,7 @@ class ActionChooser:
             rate_limits=job.earlier.rate_limits,
         )
         action = _hide_secrets(job, action)
-        if issubclass(type(error), TaskProcessExitedError):
+        if is_crash:
             return self._for_crash(job, action, was_killed=cast("TaskProcessExitedError", error).was_killed)
         return action
 
@@ -225,12 +230,9 @@ class ActionChooser:
             action = replace(action, error=f"interrupted: {action.error}")
         action = action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
         is_fatal = type(action) is BuryAction or (type(action) is RetryAction and job.is_last_attempt)
-        # At the crash limit, `JobPreparer._isolate` has run the job while all other jobs of the `echomq worker` command
-        # were kept out.
-        had_whole_command = job.earlier.crashes >= self._max_crashes
-        # SIGKILL usually means that memory ran out, which other jobs may have caused. Do not dead-letter the job for
-        # that. Count the crash, and let the job run again.
-        if was_killed and is_fatal and not had_whole_command and not job.starts_once:
+        # SIGKILL usually means that memory ran out, which other jobs may have caused, unless this job ran alone as a
+        # suspect. Count the crash, but no attempt. With `executor="process"`, only the last attempt is spared.
+        if was_killed and not (job.is_suspect or job.starts_once) and (is_fatal or not job.is_process_task):
             return ReleaseAction(crashed=True)
         return action
 
@@ -240,15 +242,15 @@ class ActionChooser:
         """Return the action for one job of a batch, given the action for the call as a whole.
 
         A failure of the whole call may be the fault of another job. A job that this failure would dead-letter gets an
-        extra run in a batch of its own instead. That does not apply to a job that was alone in the call, or to a job
-        that must not start twice.
+        extra run in a batch of its own instead. So does each job of a call that has crashed its task process. That does
+        not apply to a job that was alone in the call, or to a job that must not start twice.
         """
         action = self._for_item(job, item, batch, invoker, action)
         is_shared_failure = item.error is None and job.error is not None and not dictates_action(job.error)
         if not is_shared_failure or len(batch.jobs) == 1 or job.starts_once:
             return action
-        is_fatal = type(action) is BuryAction or (type(action) is RetryAction and job.is_last_attempt)
-        return DeferAction(0, unbatched=True) if is_fatal and job.stopped_by in (None, Event.TIME_OUT) else action
+        splits = type(action) is BuryAction or (type(action) is RetryAction and (job.is_last_attempt or action.crashed))
+        return DeferAction(0, unbatched=True) if splits and job.stopped_by in (None, Event.TIME_OUT) else action
 
     def _for_item(
         self, job: ActiveJob, item: BatchItem[Any, Any], batch: ActiveBatch, invoker: BatchInvoker, action: AckAction
