@@ -503,8 +503,8 @@ class Worker:
         check_patches = partial(check_monkey_patches, only_threads=self._allows_partial_patches)
         check_patches()
         await enter_lifespans(lifespan_resources, set(queues), stack, check=check_patches)
-        # A task process imports the application but enters no lifespans, so it lacks any middleware that was added
-        # during the startup above. The exception is middleware from a module that was first imported during the
+        # A task process enters no lifespans for a task with `executor="process"`, so it lacks any middleware that was
+        # added during the startup above. The exception is middleware from a module that was first imported during the
         # startup, because a task process can import that module too.
         late_middleware = [
             name
@@ -525,7 +525,7 @@ class Worker:
             fork_server=None if self._supervision is None else self._supervision.fork_server,
             on_directory_lost=None if self._supervision is None else self._supervision.on_directory_lost,
             job_table=None if self._supervision is None else self._supervision.table,
-            setup_s=setup_s,
+            setup_s=setup_s + lifespan_resources.shared_setup_s,
             max_jobs=options.max_jobs_per_child,
         )
         stack.callback(processes.close)
@@ -583,7 +583,7 @@ class Worker:
         tasks = [task for task in tasks if task.name not in self._state.registry.possibly_unused]
         required = [LoadRequest.for_task(task, defaults, middleware) for task in tasks if task.kind is TaskKind.PROCESS]
         optional = [
-            LoadRequest.for_task(task, defaults, middleware)
+            LoadRequest.for_task(task, defaults, middleware, resources.lifespan_resources.shared_setup_s)
             for task in tasks
             if task.is_exclusive and task.batch is None and task.queue in resources.pooled_queues
         ]

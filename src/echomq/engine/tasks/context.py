@@ -418,7 +418,7 @@ class Context:
 
         Raises:
             InvalidOptionError: No lifespan provides this type, the job's queue is not one of that lifespan's `queues`,
-                or the job runs in a task process.
+                or the task has `executor="process"`.
         """
         return cast("T", self._backend.lifespan_resources.get(resource_type, self.queue))
 

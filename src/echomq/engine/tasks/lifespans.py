@@ -149,12 +149,14 @@ class LifespanResources:
 
     Attributes:
         skipped: The lifespans that have not been entered, in the order of their registration.
+        shared_setup_s: How long it took to enter the lifespans without `queues`, which task processes enter too.
     """
 
     def __init__(self, lifespans: Iterable[Lifespan] = (), *, values: Iterable[object] = ()) -> None:
         self.skipped = [
             each if isinstance(each, DeclaredLifespan) else DeclaredLifespan(each, each) for each in lifespans
         ]
+        self.shared_setup_s = 0.0
         self._resources = [LifespanResource(value) for value in values]
         self._values: dict[tuple[type, str], object] = {}  # A cache for `get`.
         for lifespan in self.skipped:
@@ -216,8 +218,7 @@ class LifespanResources:
         # value, so any skipped lifespan could be the one that provides `cls`.
         skipped = [each for each in self.skipped if resource is None or each is resource.lifespan]
         hint = " ".join(
-            f"This worker has skipped lifespan {each.name}, because it consumes none of that lifespan's queues"
-            f" ({', '.join(each.queues)})."
+            f"This process has skipped lifespan {each.name}, which only serves its queues ({', '.join(each.queues)})."
             for each in skipped
         )
         return InvalidOptionError("resource_type", cls.__name__, expected, hint=hint)

@@ -92,7 +92,7 @@ def capture_error(error: BaseException) -> ExceptionInfo:
 
 
 def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, backoff: Backoff) -> RunResult:
-    task, resolver, middleware = loaded
+    task, resolver, middleware, resources = loaded
     job = ActiveJob(
         JobId.from_server(request.job_id.encode()),
         Token(request.token),
@@ -119,6 +119,7 @@ def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, 
         QueueKeys.from_key(request.key_prefix),
         backoff,
         flags,
+        resources,
     )
 
     def encode_result(value: object) -> bytes | None:

@@ -40,9 +40,10 @@ class IpcContextBackend(StepBackend):
         keys: QueueKeys,
         backoff: Backoff,
         flags: mmap.mmap,
+        lifespan_resources: LifespanResources,
     ) -> None:
         super().__init__(workflow_backend, keys, backoff)
-        self.lifespan_resources = LifespanResources()  # They exist only in the worker process.
+        self.lifespan_resources = lifespan_resources
         self._run_id = run_id
         self._send = send
         self._flags = flags

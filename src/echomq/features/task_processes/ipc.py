@@ -53,6 +53,10 @@ if sys.platform != "win32":
 # The middleware hooks that run inside a task process. All other hooks run in the worker.
 TASK_PROCESS_HOOKS: Final = ("on_enqueue", "around_send", "around", "on_process_start", "on_process_stop")
 
+_MIN_LIFESPAN_TIMEOUT_S: Final = 5.0
+_LIFESPAN_TIMEOUT_FACTOR: Final = 10
+"""Lifespans that take this many times as long as in the worker process are probably waiting for that process's lock."""
+
 
 class LoadRequest(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """Asks a task process to import the application and a task, which `module` and `qualname` locate."""
@@ -63,11 +67,19 @@ class LoadRequest(msgspec.Struct, frozen=True, array_like=True, tag=0):
     retry_defaults: RetryDefaults
     middleware: dict[str, str] = {}
     """The worker's middleware that has hooks for task processes: class name to the module that adds it."""
+    is_exclusive: bool = False
+    """Whether the task names no executor. It is then found by its name alone, after the lifespans have been entered."""
+    lifespan_timeout_s: float = 0.0
     run_id: int = 0
 
     @classmethod
-    def for_task(cls, task: TaskDefinition, retry_defaults: RetryDefaults, middleware: dict[str, str]) -> Self:
-        """Build the request. `middleware` comes from `MiddlewareStack.origins`."""
+    def for_task(
+        cls, task: TaskDefinition, retry_defaults: RetryDefaults, middleware: dict[str, str], lifespans_s: float = 0.0
+    ) -> Self:
+        """Build the request, given `MiddlewareStack.origins` and the worker's `LifespanResources.shared_setup_s`."""
+        if task.is_exclusive:
+            timeout_s = _MIN_LIFESPAN_TIMEOUT_S + _LIFESPAN_TIMEOUT_FACTOR * lifespans_s
+            return cls(task.name, "", "", retry_defaults, middleware, is_exclusive=True, lifespan_timeout_s=timeout_s)
         return cls(task.name, task.function.__module__, task.function.__qualname__, retry_defaults, middleware)
 
 
@@ -146,6 +158,8 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     """The CPU seconds that the process, and the programs that it has waited for, used during the attempt."""
     rotating_files: tuple[str, ...] = ()
     """After a `LoadRequest`, the log files that the process rotates."""
+    is_missing: bool = False
+    """After a `LoadRequest`, whether the task is one that only the worker process has."""
 
 
 ProcessMessage = UpdateRequest | WaitReport | RunResult

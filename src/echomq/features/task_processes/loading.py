@@ -1,6 +1,5 @@
 """Imports the application in a task process, and finds the tasks that the worker asks for."""
 
-import contextlib
 import importlib
 import importlib.util
 import operator
@@ -8,13 +7,14 @@ import sys
 from types import ModuleType
 from typing import Final, NamedTuple
 
+from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import RetryDefaults
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.invoke import MiddlewareChain, TaskResolver
 from echomq.engine.worker.log import finish_logging_setup
-from echomq.errors import InvalidTaskError, UnknownTaskError
+from echomq.errors import InvalidTaskError
 from echomq.features.task_api.registry import MutableTaskRegistry
 from echomq.features.task_api.task import Task, backend_of
 from echomq.features.task_processes.ipc import (
@@ -22,6 +22,7 @@ from echomq.features.task_processes.ipc import (
     LoadRequest,
     find_task,
 )
+from echomq.features.task_processes.lifespans import ProcessLifespans
 
 MAIN_MODULE_NAME: Final = "__mp_main__"
 """The name under which the worker's main script is imported, so that its `__main__` block does not run."""
@@ -33,6 +34,7 @@ class LoadedTask(NamedTuple):
     task: Task[..., object]
     resolver: TaskResolver
     middleware: MiddlewareChain
+    resources: LifespanResources
 
 
 class TaskCache:
@@ -41,6 +43,7 @@ class TaskCache:
     Attributes:
         loaded: The tasks, by name.
         hooks: The process hooks that have been started.
+        lifespans: The application's lifespans, from the first task that names no executor.
         retry_defaults: The worker's retry settings. Set by `load`.
     """
 
@@ -49,22 +52,55 @@ class TaskCache:
     def __init__(self, loader: "ModuleLoader") -> None:
         self.loaded: dict[str, LoadedTask] = {}
         self.hooks: dict[MiddlewareStack, ProcessHooks] = {}
+        self.lifespans: ProcessLifespans | None = None
         self._loader = loader
 
-    def load(self, request: LoadRequest) -> None:
-        """Import a task and its middleware, and start the process hooks."""
+    def load(self, request: LoadRequest) -> bool:
+        """Make a task ready to run. Returns False if it names no executor, and the application has no such task."""
         self.retry_defaults = request.retry_defaults
-        task = self._loader.load_task(request)
+        app = self._loader.load_app()
+        if not request.is_exclusive:
+            task = app and app.registry.find(request.task_name)
+            # A script may create its application, or import the task, under `if __name__ == "__main__":`.
+            task = task or find_task(self._loader.load(request.module), request.qualname, request.task_name)
+            resources = LifespanResources()
+        elif app is None:
+            return False
+        else:
+            resources = self._enter_lifespans(app, request)  # A lifespan can add tasks and middleware.
+            if (task := app.registry.find(request.task_name)) is None:
+                return False
         _load_middleware(task, request.middleware, self._loader)
         middleware = backend_of(task).middleware
+        self._start_hooks(middleware)
+        registry = MutableTaskRegistry()
+        registry.add(task)
+        if app is not None:
+            registry.dependency_overrides = app.registry.dependency_overrides
+        resolver = TaskResolver(registry, resources)
+        self.loaded[request.task_name] = LoadedTask(task, resolver, MiddlewareChain(middleware), resources)
+        return True
+
+    def close(self) -> None:
+        """Exit the lifespans, and run the stop hooks."""
+        if self.lifespans is not None:
+            self.lifespans.close()
+        for started in self.hooks.values():
+            started.stop()
+
+    def _enter_lifespans(self, app: EchoMQ, request: LoadRequest) -> LifespanResources:
+        if self.lifespans is None:
+            self._start_hooks(state_of(app).middleware)
+            self.lifespans = ProcessLifespans(state_of(app).lifespans)
+            self.lifespans.enter(request.lifespan_timeout_s)
+            finish_logging_setup()
+        return self.lifespans.resources
+
+    def _start_hooks(self, middleware: MiddlewareStack) -> None:
         if middleware not in self.hooks:
             self.hooks[middleware] = ProcessHooks(middleware)
             self.hooks[middleware].start()
             finish_logging_setup()
-        registry = MutableTaskRegistry()
-        registry.add(task)
-        resolver = TaskResolver(registry, LifespanResources())
-        self.loaded[request.task_name] = LoadedTask(task, resolver, MiddlewareChain(middleware))
 
 
 def _load_middleware(task: Task[..., object], expected: dict[str, str], loader: "ModuleLoader") -> None:
@@ -89,18 +125,18 @@ class ModuleLoader:
         self._main_package = main_package
         self._main_module: ModuleType | None = None
 
-    def load_task(self, request: LoadRequest) -> Task[..., object]:
-        """Import the application, which may set up what the task's module needs, and return the task."""
-        if self._app_target is not None:
-            module, _, attribute = self._app_target.partition(":")
-            app_module = self.load(module)
-            # A script may create its application, or import the task, under `if __name__ == "__main__":`.
-            with contextlib.suppress(AttributeError, UnknownTaskError):
-                app = operator.attrgetter(attribute)(app_module)
-                app.registry.load()
-                task: Task[..., object] = app.registry.get(request.task_name)
-                return task
-        return find_task(self.load(request.module), request.qualname, request.task_name)
+    def load_app(self) -> EchoMQ | None:
+        """Import the application and its tasks. Returns None if the worker's script only creates it when it is run."""
+        if self._app_target is None:
+            return None
+        module, _, attribute = self._app_target.partition(":")
+        app_module = self.load(module)
+        try:
+            app: EchoMQ = operator.attrgetter(attribute)(app_module)
+        except AttributeError:
+            return None
+        app.registry.load()
+        return app
 
     def load(self, name: str) -> ModuleType:
         """Import and return a module."""

@@ -119,8 +119,7 @@ def main(
                 channel.send_result(RunResult(request.run_id, failure=failure, error=info, cpu_time=cpu_time))
             # Free the payload and the result now, because the wait for the next job may be long.
             del request, result
-        for started in tasks.hooks.values():
-            started.stop()
+        tasks.close()
 
 
 def _report_stack(flags: mmap.mmap) -> None:
@@ -149,7 +148,8 @@ def _trim_if_grown(normal_bytes: int) -> int:
 
 def _load(request: LoadRequest, tasks: TaskCache) -> RunResult:
     try:
-        tasks.load(request)
+        if not tasks.load(request):
+            return RunResult(request.run_id, is_missing=True)
     except BaseException as error:
         return RunResult(request.run_id, error=capture_error(error))
     return RunResult(request.run_id, rotating_files=tuple(find_rotating_files()))
