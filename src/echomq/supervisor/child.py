@@ -239,11 +239,9 @@ class ChildProcess:
         """Whether the process runs a crash suspect beside which nothing else may run or load."""
         return self._state is not ProcessState.EXITED and bool(self._table[TableField.HAS_WHOLE_COMMAND])
 
-    def take_suspect_request(self) -> bool:
-        """Return whether the process has reported, since the last call, that a crash suspect keeps jobs waiting."""
-        if is_requested := bool(self._table[TableField.KEEPS_JOBS_WAITING]):
-            self._table[TableField.KEEPS_JOBS_WAITING] = False
-        return is_requested and self._state is ProcessState.SERVING
+    def record_replaced(self) -> None:
+        """Tell a draining process that its replacement has started, so that it gives up its crash suspects."""
+        self._table[TableField.IS_REPLACED] = True
 
     def record_request(self) -> None:
         """Note that a signal or an operator ends the process, so that its jobs see `Context.stopping` as it drains."""

@@ -10,8 +10,8 @@ after SIGUSR2 it starts a new process 1 while the old process 1 still serves. Wh
 process *drains*: it takes no more jobs, finishes its running jobs and exits.
 
 - A *retired* process was taken out of service on purpose, as opposed to exiting unexpectedly.
-- A *suspect* is a job that may have crashed a process. It runs alone in one process, so that the next crash identifies
-  it. If memory may be the cause, the suspect gets the *whole command*, and all other processes stay idle.
+- A *suspect* is a job that may have crashed a process. It runs alone, so that the next crash identifies it. The
+  suspect gets the *whole command*, and all other processes stay idle.
 - *Room* is enough free memory for another process.
 - A *release* is one deployed version of the application.
 
@@ -116,8 +116,6 @@ class Supervisor:
         # The processes lock bytes of this file to let a suspect run alone. See `SupervisedCommand`.
         self._lock_fd = create_anonymous_file("echomq-isolation")
         self._launching: set[int] = set()  # The numbers of the processes that wait for the fork server.
-        # The last process that `_replace_for_suspect` had no room to replace. Keeps that warning from repeating.
-        self._without_room: ChildProcess | None = None
         # Shared memory with one row for each worker process, through which the processes share the job slots.
         self._siblings = SiblingTable.create(_MAX_SIBLING_ROWS)
         self._siblings.record_kept(config.processes or 1)
@@ -194,8 +192,6 @@ class Supervisor:
                     task.result()
                 for child in self._children:
                     child.poll()
-                    if child.take_suspect_request():
-                        self._replace_for_suspect(child)
                 self._hold_back_suspects()
         # After SIGTSTP, wait for a stop signal. If the supervisor exited now, the process manager would restart it.
         if self._is_quiet:
@@ -233,29 +229,19 @@ class Supervisor:
             is_added=False,
         )
 
-    def _replace_for_suspect(self, child: ChildProcess) -> None:
-        """Replace a process whose suspect keeps other jobs waiting, if `--max-draining` and the memory allow it.
-
-        The old process drains, and so goes on running the suspect. Its replacement takes the waiting jobs.
-        """
-        if len(self._draining(child.number)) >= self._config.max_overlapping:
-            return
-        if (room := self._find_room(child.number)) is None or room.holds(1):
-            child.shut_down(ShutdownPhase.DRAINING, "a job has to run alone")
-        elif self._without_room is not child:
-            self._without_room = child
-            LOG.warning(
-                "%s runs a job alone, and other jobs wait. There is no room for another process: %s", child, room
-            )
-
     def _hold_back_suspects(self) -> None:
-        """Keep crash suspects from getting the whole command while any process is draining.
+        """Keep crash suspects from getting the whole command while a process drains beside its replacement.
 
         A draining process keeps its memory, such as a loaded model, until it has exited. Together with its replacement,
         the command then uses more memory than usual, which could get a harmless suspect killed and dead-lettered.
         A suspect needs an exclusive lock on the byte at `WORK_LOCK_OFFSET`, so a shared lock here makes it wait.
         """
-        is_held = any(ProcessState.DRAINING <= child.state < ProcessState.EXITED for child in self._children)
+        live = [child for child in self._children if child.has_started and child.state is not ProcessState.EXITED]
+        is_held = False
+        for child in live:
+            if child.state >= ProcessState.DRAINING and sum(each.number == child.number for each in live) > 1:
+                child.record_replaced()
+                is_held = True
         with contextlib.suppress(BlockingIOError, PermissionError):  # A suspect already has the command.
             fcntl.lockf(self._lock_fd, fcntl.LOCK_SH | fcntl.LOCK_NB if is_held else fcntl.LOCK_UN, 1, WORK_LOCK_OFFSET)
 

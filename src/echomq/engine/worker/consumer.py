@@ -290,7 +290,6 @@ class QueueConsumer:
         for feature in self._features:
             feature.stop()
         self._draining.set()
-        self._isolation.is_draining = True
         if phase is not ShutdownPhase.DRAINING:
             self._isolation.close()
             self._graceful.set()
@@ -407,8 +406,8 @@ class QueueConsumer:
         # but is still running. That handler may never return, so release such jobs too.
         lost = self.queue.lost_handlers
         run_queue.release(job for job in self.executor.running if job.job_id in lost and not job.has_started)
-        # A suspect is a job that may be crashing its workers, and has to run alone. This process may be draining for
-        # the sake of a suspect, so wait for the jobs that are being prepared for a batch.
+        # A suspect is a job that may be crashing its workers, and has to run alone. A suspect may be the job that has
+        # reached `max_jobs`, so wait for the jobs that are being prepared for a batch.
         if batcher.preparing and self._isolation.has_suspects:
             await wait_for_any(batcher.wait_prepared(), self._graceful.wait())
         if timeout_ms and not batcher.is_empty:

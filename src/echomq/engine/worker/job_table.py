@@ -67,8 +67,8 @@ class TableField(IntEnum):
     """Set when the process has a stuck job. It goes on fetching until the supervisor drains it."""
     IS_SUSPENDED = 5
     """Set when the process suspends itself with the supervisor. The supervisor later clears this and resumes it."""
-    KEEPS_JOBS_WAITING = 6
-    """Set while a crash suspect has the process to itself, and other jobs wait. The supervisor clears it when read."""
+    IS_REPLACED = 6
+    """Set by the supervisor once the process drains beside another process that has loaded the application."""
     HAS_WHOLE_COMMAND = 7
     """Set while the other processes of the command stay idle, so that a suspect in this process runs alone."""
     IS_BEING_REPLACED = 8

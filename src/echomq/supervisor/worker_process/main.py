@@ -104,7 +104,6 @@ _TASK_CANCEL_TIMEOUT_S: Final = 1.0
 _TICK_S: Final = 0.25
 _SCRIPT_CHECK_TIMEOUT_MS: Final = 2_000
 _METRICS_INTERVAL_S: Final = 1.0
-_BACKLOG_CHECK_INTERVAL_S: Final = 0.5
 _GC_OBJECTS_PER_SLOT: Final = 20
 
 
@@ -343,8 +342,6 @@ class _WorkerProcess:
             monitors.append(self._share_metrics())
         if self._config.burst:
             monitors.append(stop_when_idle(self._app, self._worker, self._reason))
-        elif self._config.max_overlapping:
-            monitors.append(self._report_waiting_jobs())
         if self._fork_server is not None:
             monitors.append(self._watch_fork_server(self._fork_server))
         return monitors
@@ -386,24 +383,6 @@ class _WorkerProcess:
                 raise
             except EchoMQError:
                 pass  # The worker's services report it.
-
-    async def _report_waiting_jobs(self) -> None:
-        """Ask for another process while crash suspects keep jobs waiting. The supervisor checks for room first."""
-        while True:
-            was_blocked = self._isolation.allows_replacement
-            await asyncio.sleep(_BACKLOG_CHECK_INTERVAL_S)
-            if was_blocked and self._isolation.allows_replacement and await self._has_backlog():
-                # Read the property again, because the suspect may have ended during `_has_backlog`.
-                self._table[TableField.KEEPS_JOBS_WAITING] = self._isolation.allows_replacement
-
-    async def _has_backlog(self) -> bool:
-        """Return whether any of the worker's queues has a job that could start now."""
-        with contextlib.suppress(EchoMQError):  # The worker's services report it.
-            for queue in self._queues:
-                scan = state_of(self._app).backend.aio.merged_queue(queue).scan_backlog()
-                if (await anext(scan)).runnable:  # The first page of lanes is enough, and there may be 100,000.
-                    return True
-        return False
 
     async def _share_credentials(self) -> None:
         options = state_of(self._app).session.sync.resolve_options()

@@ -3,14 +3,9 @@
 Such a job is called a *suspect*. `prepare.py` decides which jobs are suspects, and calls `Isolation.acquire` before it
 starts one. The worker then stops fetching, lets its running jobs finish, runs the suspect and resumes.
 
-A *command* is one `echomq worker` with all of its worker processes. It runs one suspect at a time, and the process that
-may do so has the *turn*. There are two degrees of running alone:
-
-- A suspect first has one worker process to itself. That is enough to find the job that causes a segmentation fault.
-- All processes of a command use the same memory, so any of them can cause an out-of-memory kill. A suspect that is
-  killed again therefore gets the whole command to itself, and only then can it be dead-lettered.
-
-A process is *draining* if it only finishes its running jobs and then exits.
+A *command* is one `echomq worker` with all of its processes. They use the same memory, and a container that runs out of
+memory may be killed as a whole. A suspect therefore has the whole command to itself, wherever the suspect runs. The
+worker process that may run a suspect has the *turn*.
 
 See "What a crash costs" in docs/concepts/leases.md.
 """
@@ -37,12 +32,10 @@ _TURN_TIMEOUT_S: Final = 1.0
 _LINE_TIMEOUT_S: Final = 60.0
 """How long a suspect waits for another suspect in its own process.
 
-This wait is long, because returning the waiting suspects to the queue could cost a new process for each.
+This wait is long, because other jobs would start between the suspects, and each suspect would have to wait for those.
 """
-_MAX_WAIT_S: Final = 300.0
+_MAX_WAIT_S: Final = 3600.0
 """The longest that a suspect keeps new jobs out while it waits for the running jobs."""
-_MAX_DRAINING_WAIT_S: Final = 3600.0
-"""The longest wait for the running jobs in a draining process, which starts no new jobs anyway."""
 _REST_FACTOR: Final = 4
 """If a suspect's wait times out, the command serves other jobs for this many times as long before the next turn."""
 
@@ -60,6 +53,11 @@ class Command:
 
     rest_ends_at = 0.0
 
+    @property
+    def is_replaced(self) -> bool:
+        """Whether this process only finishes its jobs, and another process has taken its place."""
+        return False
+
     def try_take_turn(self) -> bool:
         """Try to become the only process that has a suspect, and return whether that succeeded."""
         return True
@@ -76,10 +74,10 @@ class SupervisedCommand(Command):
     """Coordinates the processes of `echomq worker` with three file locks, which end with a process however it exits.
 
     - The *turn* is held by the one process that has a suspect.
-    - The *request* is held by that process if its suspect needs the whole command.
+    - The *request* is held by that process too, and asks the other processes to give way.
     - The *work* lock is shared by every process that is loading the application or may run jobs. A process that sees a
       request finishes its jobs and unlocks it. The suspect starts when its process holds this lock exclusively.
-      The supervisor shares the lock too while any process is draining. See `Supervisor._hold_back_suspects`.
+      The supervisor shares the lock too while a replaced process is alive. See `Supervisor._hold_back_suspects`.
 
     Args:
         lock_fd: The command's lock file. This process must have passed it to `join_command`.
@@ -101,6 +99,11 @@ class SupervisedCommand(Command):
     def rest_ends_at(self, time: float) -> None:
         os.pwrite(self._fd, _REST_END.pack(time), 0)
 
+    @property
+    def is_replaced(self) -> bool:
+        """See `Command`."""
+        return bool(self._table[TableField.IS_REPLACED])
+
     def try_take_turn(self) -> bool:
         """See `Command`."""
         return self._try_lock(_TURN, fcntl.LOCK_EX)
@@ -113,7 +116,7 @@ class SupervisedCommand(Command):
 
     def end_turn(self) -> None:
         """See `Command`."""
-        self._table[TableField.HAS_WHOLE_COMMAND] = self._table[TableField.KEEPS_JOBS_WAITING] = False
+        self._table[TableField.HAS_WHOLE_COMMAND] = False
         self.try_resume_work()  # This turns an exclusive lock into a shared one.
         for lock in (_REQUEST, _TURN):
             fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, lock)
@@ -152,21 +155,18 @@ def join_command(lock_fd: int) -> None:
 
 
 class Isolation:
-    """Gives one job at a time exclusive use of a worker process, or of its whole command. Shared by all of its queues.
+    """Gives one job at a time exclusive use of the whole command. Shared by all queues of a worker process.
 
     Attributes:
         suspect: The job that is running alone in this process, or is waiting for the running jobs to finish.
         is_blocking: Whether no other job may be fetched or started, because of a suspect in this process or another.
-        is_draining: Whether the worker starts no more jobs anyway. A suspect may have caused that, and still runs
-            unless it needs the whole command.
         is_closed: Whether the worker is shutting down, so that no more suspects may start.
     """
 
     def __init__(self, command: Command | None = None) -> None:
         self.suspect: ActiveJob | None = None
-        self.is_blocking = self.is_draining = self.is_closed = False
+        self.is_blocking = self.is_closed = False
         self._command = command or Command()
-        self._needs_command = False  # Whether the current suspect needs the whole command.
         self._lock = asyncio.Lock()
         self._in_line: dict[ActiveJob, asyncio.Timeout] = {}  # The suspects that wait for their turn.
         self._running: list[Collection[ActiveJob]] = []
@@ -179,18 +179,14 @@ class Isolation:
         return max(0, round(1000 * (self._command.rest_ends_at - asyncio.get_running_loop().time())))
 
     @property
-    def allows_replacement(self) -> bool:
-        """Whether a suspect has this process to itself, and another process could run the other jobs meanwhile."""
-        return self.suspect is not None and not self._needs_command
-
-    @property
     def has_suspects(self) -> bool:
         """Whether any suspect is running or waiting in this process."""
         return self.suspect is not None or bool(self._in_line)
 
-    def is_refused(self, *, needs_command: bool) -> bool:
-        """Return whether a suspect can no longer start in this process, and has to go to another."""
-        return self.is_closed or (needs_command and self.is_draining)
+    @property
+    def _is_refused(self) -> bool:
+        """Whether a suspect can no longer start in this process, and has to go to another."""
+        return self.is_closed or self._command.is_replaced
 
     def add_queue(self, running: Collection[ActiveJob], leased: ActiveJobSet) -> None:
         """Register live views of a queue's jobs that occupy a slot, and of all that have not been acknowledged."""
@@ -201,28 +197,27 @@ class Isolation:
         """Register a function to call when fetching may resume."""
         self._listeners.append(callback)
 
-    async def acquire(self, job: ActiveJob, *, claims: int, needs_command: bool) -> bool:
+    async def acquire(self, job: ActiveJob, *, claims: int) -> bool:
         """Wait for the job's turn, and then until no other job is running. Always call `release` later.
 
         Args:
             job: The suspect.
             claims: How often it was claimed since its last start. Each claim doubles the wait for the running jobs.
-            needs_command: Whether to wait for the other processes of the command too.
 
         Returns:
-            False if that takes too long, or the suspect `is_refused`.
+            False if that takes too long, or this process is shutting down or has been replaced.
         """
-        if self.is_refused(needs_command=needs_command) or not await self._wait_for_turn(job):
+        if self._is_refused or not await self._wait_for_turn(job):
             return False
-        self.suspect, self.is_blocking, self._needs_command = job, True, needs_command
+        self.suspect, self.is_blocking = job, True
         self._limit_line(_LINE_TIMEOUT_S)
         loop = asyncio.get_running_loop()
         started_at, wait_s = loop.time(), min(2 ** min(claims, 32), _MAX_WAIT_S)
-        while not self.is_refused(needs_command=needs_command):
-            if (not needs_command or self._command.try_take_command()) and not self._is_busy():
+        while not self._is_refused:
+            if self._command.try_take_command() and not self._is_busy():
                 trim_memory()  # The suspect must not be blamed for memory that earlier jobs have only just freed.
                 return True
-            if loop.time() - started_at > (_MAX_DRAINING_WAIT_S if self.is_draining else wait_s):
+            if loop.time() - started_at > wait_s:
                 self._command.rest_ends_at = loop.time() + _REST_FACTOR * wait_s
                 break
             await asyncio.sleep(_POLL_INTERVAL_S)  # An event for the end of each job would slow every job.

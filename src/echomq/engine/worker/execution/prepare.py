@@ -188,8 +188,7 @@ class JobPreparer:
         if job.take_from_limit is not None and not job.take_from_limit(1):
             raise EndAttempt(ReleaseAction())
         self._route(job)
-        # A job in a task process has that process to itself anyway, so it needs no isolation here.
-        if info is not None and not job.uses_task_process and self._is_suspect(job, info):
+        if info is not None and self._is_suspect(job, info):
             await self._isolate(job, info)
         return invoker
 
@@ -540,16 +539,13 @@ class JobPreparer:
         return is_unreported or info.crashes >= self._options.max_crashes
 
     async def _isolate(self, job: ActiveJob, info: AttemptInfo) -> None:
-        """Wait until the job is the only one in this worker, or else defer or release it."""
+        """Wait until the job is the only one in all processes of the worker, or else defer or release it."""
         if self._isolation.suspect is job:
             return
         log_job_event(logging.INFO, "isolated", job, "Job may have crashed a worker and has to run alone")
         claims = max(1, job.token - info.started_token)
-        # A job at its crash limit is only still alive if other jobs may have caused the last crash, as with an
-        # out-of-memory kill. This run therefore needs all processes of the `echomq worker` command to be idle.
-        needs_command = info.crashes >= self._options.max_crashes
-        if not await self._isolation.acquire(job, claims=claims, needs_command=needs_command):
-            if self._isolation.is_refused(needs_command=needs_command):
+        if not await self._isolation.acquire(job, claims=claims):
+            if self._isolation.is_closed:
                 raise EndAttempt(ReleaseAction())
             job.task_name = job.task_name or peek_task_name(job.payload) or ""
             delay_ms = max(_SUSPECT_BACKOFF.delay_ms(claims, self._rng), self._isolation.rest_ms)

@@ -187,14 +187,18 @@ class TestIsolation:
         assert (job.is_suspect, claims.marked) == (is_suspect, [[token]])
 
     @pytest.mark.slow
-    async def test_process_job_is_no_suspect(self, harness: ExecutorHarness, claims: Claims) -> None:
+    async def test_suspect_in_a_task_process_runs_alone_too(self, harness: ExecutorHarness, claims: Claims) -> None:
         payload = payload_for(harness.register(cpu_tasks.pid))
         claims.start(1)
         await claims.wait_for_running(1)
-        assert isinstance(await harness.action_for(claims.start(3, payload)), Completion)
-        assert claims.marked == [[3]]
+        suspect = claims.start(9, payload)
+        await wait_until(lambda: harness.isolation.suspect is suspect)
+        assert not suspect.has_started
+        claims.running.pop().set()
+        assert isinstance(await harness.action_for(suspect), Completion)
+        assert claims.marked == [[9]]
 
-    @pytest.mark.parametrize(("token", "wait_ms"), [(3, 8_000), (4, 16_000), (11, 300_000)])
+    @pytest.mark.parametrize(("token", "wait_ms"), [(3, 8_000), (4, 16_000), (12, 3_600_000)])
     async def test_wait_for_running_jobs_doubles_up_to_a_bound_and_is_followed_by_a_rest(
         self, harness: ExecutorHarness, claims: Claims, monkeypatch: pytest.MonkeyPatch, token: int, wait_ms: int
     ) -> None:
@@ -272,35 +276,27 @@ class TestSupervisedCommand:
         table.close()
 
     @pytest.mark.parametrize("crashes", [2, 3])
-    async def test_suspect_only_needs_the_whole_command_at_its_crash_limit(
+    async def test_suspect_has_the_whole_command(
         self, harness: ExecutorHarness, claims: Claims, table: JobTable, monkeypatch: pytest.MonkeyPatch, crashes: int
     ) -> None:
         stub_attempt_info(monkeypatch, crashes=crashes)
         suspect = claims.start(9)
         await claims.wait_for_running(1)
-        assert table[TableField.HAS_WHOLE_COMMAND] == (crashes == 3)
-        assert harness.isolation.allows_replacement == (crashes == 2)
+        assert table[TableField.HAS_WHOLE_COMMAND]
         claims.running.pop().set()
         assert isinstance(await harness.action_for(suspect), Completion)
         assert not table[TableField.HAS_WHOLE_COMMAND]
-        assert not harness.isolation.allows_replacement
 
-    @pytest.mark.usefixtures("table")
-    async def test_suspect_stays_in_a_draining_process_until_its_long_jobs_end(
-        self, harness: ExecutorHarness, claims: Claims, monkeypatch: pytest.MonkeyPatch
+    async def test_suspect_leaves_a_process_that_has_been_replaced(
+        self, harness: ExecutorHarness, claims: Claims, table: JobTable
     ) -> None:
-        clock = ManualLoopTime(monkeypatch)
         claims.start(1)
         await claims.wait_for_running(1)
-        suspect = claims.start(8)
+        suspect = claims.start(9)
         await wait_until(lambda: harness.isolation.suspect is suspect)
-        harness.isolation.is_draining = True
-        await clock.advance(500_000)
-        assert not suspect.is_resolved
-        claims.running.pop().set()
-        await clock.advance(1_000)
-        await clock.advance(1_000)
-        await wait_until(lambda: suspect.has_started)
+        table[TableField.IS_REPLACED] = True
+        assert isinstance(await harness.action_for(suspect), DeferAction)
+        assert not harness.isolation.is_blocking
 
     @pytest.mark.slow
     @pytest.mark.usefixtures("table")
