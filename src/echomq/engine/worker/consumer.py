@@ -455,9 +455,11 @@ class QueueConsumer:
         running = executor.running.keys() - executor.stuck
         if tasks := {job.asyncio_task for job in running if job.asyncio_task is not None}:
             await asyncio.wait(tasks, timeout=max(0.0, deadline_s - loop.time()))
+        if any(job.process is not None for job in executor.running):
+            await wait_for_any(executor.wait_for_processes(), timeout_s=max(0.0, deadline_s - loop.time()))
         if any(job.is_interruptible for job in executor.running):
             await wait_for_any(executor.wait_idle(ignore_stuck=True), timeout_s=max(0.0, deadline_s - loop.time()))
-        await executor.kill_processes()
+        executor.kill_processes()
         if executor.running:
             remaining_s = max(0.0, deadline_s - loop.time())
             await wait_for_any(executor.wait_idle(), timeout_s=min(remaining_s, _THREAD_EXIT_TIMEOUT_S))

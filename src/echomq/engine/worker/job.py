@@ -21,7 +21,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
@@ -80,7 +80,19 @@ _START, _INACTIVE = Event.START, RecordState.INACTIVE  # Looking up an enum memb
 
 
 class JobProcess(Protocol):
-    """The task process that runs a job."""
+    """An attempt in a task process, from its wait for the process to its result. It reports to `ProcessEvents`."""
+
+    context: Context
+    """The job's context variables."""
+
+    def acquire(self) -> None:
+        """Wait for a process. If one is idle, `on_ready` is called before this returns."""
+
+    def send(self) -> None:
+        """Have the process call the task."""
+
+    def abort(self, error: BaseException) -> None:
+        """Stop waiting, or kill the process if it runs the job. Calls `on_done` with `error` before it returns."""
 
     def interrupt(self, reason: StopReason) -> None:
         """Raise the exception for a reason to stop in the task. Only the first call has an effect."""
@@ -257,7 +269,7 @@ class ActiveJob(AttemptState):
     interrupt: Interrupt | None = None
     """Raises an exception in that thread. Set if a timeout, a stop or the exit of the process may need that."""
     process: JobProcess | None = None
-    """Set once the handler is running in a subprocess."""
+    """Set while the job waits for a task process, and then, with `has_started`, while the handler runs there."""
     is_spared: bool = False
     """Whether the handler may keep running after a stop, because it resists cancellation or may outlive its lease."""
     is_disarmed: bool = False

@@ -1,7 +1,8 @@
 """The worker's pool of subprocesses for tasks with `executor="process"`. The subprocess side is in `process_main`.
 
-The worker calls `ProcessPool.run` for each such job. The job waits in line if all processes are busy, and then takes an
-idle process or starts a new one. The process imports the task if necessary, runs the attempt and returns to the pool.
+The worker calls `ProcessPool.acquire` for each such job. The job waits in line if all processes are busy, and then
+takes an idle process or starts a new one. The process imports the task if necessary, runs the attempt and is released.
+`TaskProcess` is the worker's end of one process.
 
 The standard library's pools cannot kill a single task, and break entirely when one process dies. Here each process has
 its own socket and its own Unix session. A crash fails only one attempt. When a job is interrupted, the pool kills the
@@ -16,12 +17,10 @@ import contextlib
 import subprocess
 import sys
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextvars import Context
 from functools import partial
-from typing import Any, Final
-
-import msgspec
+from typing import Any, Final, Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import run_in_thread
@@ -31,9 +30,7 @@ from echomq._utils.remote_errors import rebuild_exception
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRegistry
-from echomq.engine.worker.attempt.expiry import StartDeadline
 from echomq.engine.worker.attempt.outcome import DeferAction, EndAttempt
-from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.job_table import JobTable, TableField
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.log_delivery import find_rotating_files, warn_about_shared_files
@@ -43,8 +40,6 @@ from echomq.features.task_processes import task_process
 from echomq.features.task_processes.fork_server import ForkClient
 from echomq.features.task_processes.ipc import (
     LoadRequest,
-    RunRequest,
-    RunResult,
     SharedFlag,
     UpdateReply,
     UpdateRequest,
@@ -54,9 +49,7 @@ from echomq.features.task_processes.subprocesses import (
     available_cpus,
     current_directory,
 )
-from echomq.features.task_processes.task_process import TaskProcess, UpdateHandler
-
-_StartHandler = Callable[[TaskProcess], Awaitable[None]]
+from echomq.features.task_processes.task_process import TaskProcess
 
 _SPAWN_RETRY_DELAY_S: Final = 1.0
 """How long a job keeps its slot after a failed spawn, so that the worker does not defer a whole queue at once."""
@@ -90,6 +83,22 @@ def check_process_tasks(registry: TaskRegistry) -> None:
         function = task.definition.function
         if (module := sys.modules.get(function.__module__)) is not None:
             find_task(module, function.__qualname__, task.name)
+
+
+class Waiter(Protocol):
+    """A job that needs a process. Unless it is withdrawn, its last call is `on_process` or `on_error`."""
+
+    load: LoadRequest
+    """The task that the process must have imported."""
+
+    def on_loading(self) -> None:
+        """Learn that the job waits for a process to start or to import its task, and not for other jobs."""
+
+    def on_process(self, process: TaskProcess) -> None:
+        """Take a process, which must later be passed to `ProcessPool.release` or `ProcessPool.discard`."""
+
+    def on_error(self, error: BaseException) -> None:
+        """Learn that the job gets no process, because none could start or import its task."""
 
 
 class ProcessPool:
@@ -142,12 +151,13 @@ class ProcessPool:
         self._waiting = 0  # The jobs that are waiting for one of the `_starting` processes.
         self._changed = asyncio.Event()
         self._measuring: asyncio.Task[None] | None = None
-        self._demand = 0  # The jobs that are running or waiting for a process.
+        self.busy = 0  # The jobs that have a process, or are getting one.
         self._loop = asyncio.get_running_loop()
         self._fetch_pause: asyncio.TimerHandle | None = None
         self._listeners: list[Callable[[], None]] = []
-        # One future for each job that waits because the pool is full, oldest first. It resolves at that job's turn.
-        self._line: OrderedDict[asyncio.Future[None], None] = OrderedDict()
+        self._line: OrderedDict[Waiter, None] = OrderedDict()  # The jobs that wait for a full pool, oldest first.
+        self._loading: dict[Waiter, asyncio.Task[TaskProcess]] = {}
+        self._is_serving = False
         self._processes: set[TaskProcess] = set()
         self._idle: list[TaskProcess] = []
         self._exiting: dict[asyncio.Task[None], TaskProcess] = {}
@@ -159,11 +169,6 @@ class ProcessPool:
         """The ids of the pool's processes."""
         return [process.pid for process in self._processes]
 
-    @property
-    def busy(self) -> int:
-        """The number of jobs that have a process, or are getting one."""
-        return self._demand - len(self._line)
-
     def resize(self, size: int, *, max_ready: int) -> None:
         """Change the number of processes, and how many are kept ready. Surplus ones exit as soon as they are idle."""
         while self._idle and len(self._processes) > size:
@@ -171,8 +176,7 @@ class ProcessPool:
         min_size = min(max_ready, size) if self._loads else 0
         if (size, min_size) != (self.size, self._min_size):
             self.size, self._min_size = size, min_size
-            self._pass_turns()
-            self._replenish()
+            self._end_turn(0)
 
     async def start(self, count: int, loads: Sequence[LoadRequest]) -> None:
         """Keep `count` processes ready to run these tasks. Returns when they are, or when a shutdown begins.
@@ -212,94 +216,92 @@ class ProcessPool:
             unidentified: The number of claimed jobs whose task is not known yet, and which may need a process.
             only_processes: Whether all tasks of the queue are process tasks.
         """
-        free = self.size - self._demand - unidentified
+        free = self.size - self.busy - len(self._line) - unidentified
         if free > 0:
             return free
         return 0 if only_processes or unidentified or self._fetch_pause is not None else 1
 
-    async def run(
-        self,
-        request: RunRequest,
-        *,
-        on_started: _StartHandler,
-        on_update: UpdateHandler,
-        start_deadline: StartDeadline | None = None,
-        on_acquired: Callable[[], None] | None = None,
-        on_result: Callable[[RunResult], None] | None = None,
-    ) -> RunResult:
-        """Run one attempt and return its result. Cancelling this call kills the process.
+    def acquire(self, waiter: Waiter) -> None:
+        """Give a job a process that has imported its task. If an idle process has, that happens before this returns."""
+        self._line[waiter] = None
+        self._serve()
 
-        Args:
-            request: The attempt to run.
-            on_started: Awaited once a process has imported the task, just before the request to call it. Receives
-                the process.
-            on_update: Handles the task's progress, output and checkpoints.
-            start_deadline: When the job expires if it is still waiting for a process.
-            on_acquired: Called when the job no longer has to wait for other jobs.
-            on_result: Called with the process's result, even if that is a failure.
-
-        Raises:
-            EndAttempt: The task raised an exception, the job expired, or no process could run it.
-            TaskProcessExitedError: The process died or corrupted its socket.
-            EchoMQError: The process could not import the task.
-        """
-        turn = process = None
-        self._demand += 1
-        try:
-            if self._demand > self.size:
-                self._line[turn := self._loop.create_future()] = None
-                await (turn if start_deadline is None else _wait_or_expire(turn, start_deadline))
-            if on_acquired is not None:
-                on_acquired()
-            idle = self._pop_idle() or await self._wait_for_idle()
-            if idle is None or request.task_name not in idle.loaded_tasks:
-                assert request.load is not None
-                idle = await self._load(request.load, idle)
-            process = idle
-            process.flags[SharedFlag.IS_STOPPING] = self._is_stopping
-            process.flags[SharedFlag.IS_ASKED_TO_STOP] = self._is_asked_to_stop
-            try:
-                await on_started(process)
-            # The attempt has ended before it used the process, for example because the job has expired. Keep the
-            # process, or every job might expire while a new process starts.
-            except EndAttempt:
-                process = None
-                self._idle.append(idle)
-                self._changed.set()
-                raise
-            process.job_count += 1
-            sent_at = SYSTEM_CLOCK.monotonic()
-            result = await process.exchange(msgspec.structs.replace(request, load=None), on_update)
-            self.has_short_jobs = SYSTEM_CLOCK.monotonic() - sent_at < _SHORT_JOB_S
-            if on_result is not None:
-                on_result(result)
-        except BaseException:
-            if process is not None:
-                self._discard(process)
-            raise
-        else:
-            self._put_back(process, request, result)
-        finally:
-            self._leave(turn)
-            self._replenish()
-        return result
-
-    def _leave(self, turn: asyncio.Future[None] | None) -> None:
-        """Take a job out of the line, or pass its turn to the next one."""
-        self._demand -= 1
-        # The job never got its turn. Usually it has waited too long and is being released, so claim fewer jobs.
-        if turn is not None and turn in self._line:
-            del self._line[turn]
+    def withdraw(self, waiter: Waiter) -> None:
+        """Forget a job that is still waiting for a process."""
+        if waiter in self._line:  # Usually it has waited too long and is being released, so claim fewer jobs.
+            del self._line[waiter]
             self.has_short_jobs = False
             self._fetch_pause = self._fetch_pause or self._loop.call_later(_FETCH_PAUSE_S, self._resume_fetching)
-        self._pass_turns()
+            self._notify_listeners()
+        elif (task := self._loading.pop(waiter, None)) is not None:
+            task.cancel()
 
-    def _pass_turns(self) -> None:
-        while self._line and self.busy < self.size:
-            # A job whose wait was cancelled is about to call `_leave`, which passes the turn on.
-            if not (following := self._line.popitem(last=False)[0]).cancelled():
-                following.set_result(None)
+    def release(self, process: TaskProcess) -> None:
+        """Take back a process that runs no job, and pass it to the next job unless it has to be replaced."""
+        self.has_short_jobs = SYSTEM_CLOCK.monotonic() - process.sent_at < _SHORT_JOB_S
+        # An interrupt raises an exception at any point of the task, which may have left the process's state corrupt.
+        if process.flags[SharedFlag.IS_INTERRUPTED]:
+            self._discard(process)
+        elif process.job_count == self._max_jobs or not process.has_standard_streams:
+            self._retire(process)
+        else:
+            self._idle.append(process)
+            if self._waiting:
+                self._changed.set()
+        self._end_turn()
+
+    def discard(self, process: TaskProcess) -> None:
+        """Kill a process that a job has acquired."""
+        self._discard(process)
+        self._end_turn()
+
+    def _end_turn(self, count: int = 1) -> None:
+        self.busy -= count
+        if self._line:
+            self._serve()
+        if len(self._processes) < self._min_size:
+            self._replenish()
         self._notify_listeners()
+
+    def _serve(self) -> None:
+        """Hand processes to the oldest waiters."""
+        if self._is_serving:  # A waiter has released its process at once, for example because its job has expired.
+            return
+        self._is_serving = True
+        try:
+            while self._line and self.busy < self.size:
+                waiter, process = self._line.popitem(last=False)[0], self._pop_idle()
+                self.busy += 1
+                if process is not None and waiter.load.task_name in process.loaded_tasks:
+                    waiter.on_process(process)
+                else:
+                    self._grow(waiter, process)
+        finally:
+            self._is_serving = False
+
+    def _grow(self, waiter: Waiter, idle: TaskProcess | None) -> None:
+        """Have the `idle` process import a job's task, or else the next process to start."""
+
+        async def load() -> TaskProcess:
+            process = idle or await self._wait_for_idle()
+            if process is None or waiter.load.task_name not in process.loaded_tasks:
+                process = await self._load(waiter.load, process)
+            return process
+
+        def hand_over(task: asyncio.Task[TaskProcess]) -> None:
+            is_waiting = self._loading.pop(waiter, None) is not None
+            if (error := asyncio.CancelledError() if task.cancelled() else task.exception()) is None:
+                (waiter.on_process if is_waiting else self.release)(task.result())
+                return
+            if idle in self._processes:  # The task was cancelled before it began.
+                self._idle.append(idle)
+            self._end_turn()
+            if is_waiting:
+                waiter.on_error(error)
+
+        self._loading[waiter] = task = asyncio.create_task(load(), context=Context())
+        task.add_done_callback(hand_over, context=Context())
+        waiter.on_loading()
 
     def _resume_fetching(self) -> None:
         self._fetch_pause = None
@@ -336,7 +338,7 @@ class ProcessPool:
         self._is_closed = True
         self._min_size = 0
         self._listeners.clear()
-        for task in filter(None, (self._measuring, *self._starting)):
+        for task in filter(None, (self._measuring, *self._starting, *self._loading.values())):
             with contextlib.suppress(RuntimeError):  # The event loop is already closed.
                 task.cancel()
         for process in (*self._processes, *self._exiting.values()):
@@ -350,7 +352,7 @@ class ProcessPool:
     def _replenish(self) -> None:
         """Start processes until there are `_min_size`. A failed start is not retried until the next job ends."""
         if not self._is_stopping:
-            busy = self._demand - self._waiting
+            busy = self.busy - self._waiting
             for _ in range(self._min_size - busy - len(self._idle) - len(self._starting)):
                 task = asyncio.create_task(self._add_idle(), context=Context())
                 self._starting.add(task)
@@ -415,27 +417,6 @@ class ProcessPool:
         warn_about_shared_files(file for file in result.rotating_files if file in find_rotating_files())
         return process
 
-    def _put_back(self, process: TaskProcess, request: RunRequest, result: RunResult) -> None:
-        """Keep a process for the next job, or replace it. Then raise `EndAttempt` if the result is a failure."""
-        # An interrupt raises an exception at any point of the task, which may have left the process's state corrupt.
-        if process.flags[SharedFlag.IS_INTERRUPTED]:
-            self._discard(process)
-        elif process.job_count == self._max_jobs:
-            self._retire(process)
-        elif result.has_standard_streams:
-            self._idle.append(process)
-            self._changed.set()
-        else:
-            LOG.warning(
-                "Replacing task process %d after job %s: the task closed a standard stream", process.pid, request.job_id
-            )
-            self._retire(process)
-        if result.failure is not None:
-            # A subprocess of the task has ended. `PROGRAMS` checks whether a shutdown signal explains the failure.
-            if result.has_ended_program:
-                PROGRAMS.record_end()
-            raise EndAttempt(result.failure, result.error)
-
     def _pop_idle(self) -> TaskProcess | None:
         while self._idle:
             process = self._idle.pop()
@@ -474,6 +455,8 @@ class ProcessPool:
             return None
         self._log_throttle.reset()
         self._processes.add(process)
+        if self._is_stopping:
+            self.announce_shutdown()
         self._measuring = self._measuring or asyncio.create_task(self._keep_measuring(), context=Context())
         return process
 
@@ -493,6 +476,7 @@ class ProcessPool:
 
     def _discard(self, process: TaskProcess) -> None:
         """Kill a process and reap it in the background."""
+        process.forget_request()
         process.close()
         self._remove(process, process.await_finished())
 
@@ -505,14 +489,6 @@ class ProcessPool:
         waiter = asyncio.create_task(exited)
         self._exiting[waiter] = process
         waiter.add_done_callback(self._exiting.pop)
-
-
-async def _wait_or_expire(turn: asyncio.Future[None], deadline: StartDeadline) -> None:
-    try:
-        async with asyncio.timeout(deadline.remaining_s()):
-            await turn
-    except TimeoutError:
-        raise EndAttempt(deadline.action("no task process became available in time")) from None
 
 
 async def _refuse_update(_request: UpdateRequest) -> UpdateReply:

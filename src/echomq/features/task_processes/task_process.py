@@ -7,9 +7,9 @@ import mmap
 import os
 import signal
 import sys
-from collections.abc import Awaitable, Callable
-from contextvars import Context
-from typing import Final, Self, cast
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import Context, copy_context
+from typing import Any, Final, Protocol, Self, cast
 
 import msgspec
 
@@ -67,6 +67,42 @@ _STACK_TIMEOUT_S: Final = 1.0
 _decode_message: Final = msgspec.msgpack.Decoder(ProcessMessage).decode
 
 
+class Receiver(Protocol):
+    """Handles what a task process sends in answer to one request. Its last call is `on_result` or `on_error`."""
+
+    context: Context
+    """The context variables for `on_update` and for deadlock checks."""
+
+    def on_result(self, result: RunResult) -> None:
+        """Take the result. The process can accept its next request."""
+
+    def on_error(self, error: BaseException) -> None:
+        """Learn that no result will arrive. The process has to be discarded."""
+
+    async def on_update(self, request: UpdateRequest) -> UpdateReply:
+        """Carry out the task's progress, output or step."""
+
+
+class _Exchange:
+    """The `Receiver` of a request that is awaited."""
+
+    def __init__(self, on_update: UpdateHandler) -> None:
+        self._on_update = on_update
+        self.context = copy_context()
+        self.outcome: asyncio.Future[RunResult] = asyncio.get_running_loop().create_future()
+
+    def on_result(self, result: RunResult) -> None:
+        if not self.outcome.done():
+            self.outcome.set_result(result)
+
+    def on_error(self, error: BaseException) -> None:
+        if not self.outcome.done():
+            self.outcome.set_exception(error)
+
+    async def on_update(self, request: UpdateRequest) -> UpdateReply:
+        return await self._on_update(request)
+
+
 class TaskProcess(asyncio.Protocol):
     """One subprocess and the worker's end of its socket.
 
@@ -76,6 +112,8 @@ class TaskProcess(asyncio.Protocol):
         job_count: The number of jobs that it has been given.
         has_been_idle: Whether it was taken from the idle list. If such a process dies, its current job need not be
             the cause.
+        has_standard_streams: False once a task has closed stdin, stdout or stderr.
+        sent_at: The monotonic time of the latest request.
     """
 
     def __init__(self, child: ChildInterpreter | ForkedChild, flags: mmap.mmap, setup_s: float) -> None:
@@ -83,15 +121,17 @@ class TaskProcess(asyncio.Protocol):
         self.loaded_tasks: set[str] = set()
         self.job_count = 0
         self.has_been_idle = False
+        self.has_standard_streams = True
+        self.sent_at = -math.inf
         self._popen = child.popen
         self._liveness_pipe = child.liveness_pipe
         self._loop = asyncio.get_running_loop()
         self._frames = FrameBuffer()
-        self._waiter: asyncio.Future[None] | None = None
+        self._receiver: Receiver | None = None  # Set while a request has no result yet.
+        self._handling: asyncio.Task[None] | None = None  # Answers an update or explains a failure. Messages wait.
         self._error: Exception | None = None  # Why no more messages will arrive.
         self._run_id = 0
         self._extra_startup_s = round(_SETUP_FACTOR * setup_s)
-        self._startup_deadline = math.inf
         self._is_importing = False
 
     @classmethod
@@ -135,14 +175,17 @@ class TaskProcess(asyncio.Protocol):
         self._monitor = self._loop.call_later(LIVENESS_INTERVAL_S, self._check_liveness, context=Context())
 
     def data_received(self, data: bytes) -> None:
-        """Pass the data to `exchange`."""
-        self._frames.feed(data)
-        self._wake()
+        """Pass the next message to the receiver once it is complete."""
+        if self._receiver is None:  # Nothing was requested, so a thread or a fork of an earlier job has written this.
+            self._transport.abort()
+        else:
+            self._frames.feed(data)
+            self._deliver()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Make `exchange` fail once it has read the remaining messages."""
+        """Fail the request once the remaining messages have been delivered."""
         self._error = self._error or exc or EOFError()
-        self._wake()
+        self._deliver()
 
     @property
     def is_connected(self) -> bool:
@@ -162,27 +205,28 @@ class TaskProcess(asyncio.Protocol):
                 return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
         return self._popen.poll() is None
 
+    def send(self, request: LoadRequest | RunRequest, receiver: Receiver) -> None:
+        """Send a request, whose answers go to `receiver`. Raises `ValueError` if the request is too large."""
+        self._run_id += 1
+        self.flags[SharedFlag.HAS_READ_REQUEST] = False
+        self._write(msgspec.structs.replace(request, run_id=self._run_id))
+        self._receiver, self.sent_at = receiver, SYSTEM_CLOCK.monotonic()
+        if self._error is not None:
+            self._deliver()
+
     async def exchange(self, request: LoadRequest | RunRequest, on_update: UpdateHandler) -> RunResult:
         """Send a request, and answer messages until the result arrives. If this raises, discard the process."""
-        self._run_id += 1
         self._is_importing = isinstance(request, LoadRequest)
-        self.flags[SharedFlag.HAS_READ_REQUEST] = False
-        self._startup_deadline = SYSTEM_CLOCK.monotonic() + _STARTUP_TIMEOUT_S + self._extra_startup_s
-        try:
-            self._send(msgspec.structs.replace(request, run_id=self._run_id))
-            while True:
-                while (message := self._pop_message()) is None:
-                    self._waiter = self._loop.create_future()
-                    await self._waiter
-                if isinstance(message, RunResult):
-                    self._is_importing = False
-                    return message
-                self._send(await (_check_deadlock(message) if isinstance(message, WaitReport) else on_update(message)))
-        except (OSError, EOFError, ValueError, msgspec.DecodeError) as error:
-            problem = await self._explain(error)
-            if not self._is_importing and self.has_been_idle and not self.flags[SharedFlag.HAS_READ_REQUEST]:
-                raise EndAttempt(ReleaseAction()) from None  # It broke while idle, which is not this job's fault.
-            raise TaskProcessExitedError(problem, was_killed=self._popen.returncode == -signal.SIGKILL) from error
+        self.send(request, receiver := _Exchange(on_update))
+        result = await receiver.outcome
+        self._is_importing = False
+        return result
+
+    def forget_request(self) -> None:
+        """Make no more calls to the receiver of the current request."""
+        self._receiver = None
+        if self._handling is not None:
+            self._handling.cancel()
 
     def close(self) -> None:
         """Kill the session and close the socket."""
@@ -253,41 +297,74 @@ class TaskProcess(asyncio.Protocol):
         if self._popen.returncode is None:  # Once it is reaped, its id may belong to another process.
             kill_session(self.pid)
 
-    def _send(self, message: LoadRequest | RunRequest | UpdateReply) -> None:
+    def _write(self, message: LoadRequest | RunRequest | UpdateReply) -> None:
         if not self._transport.is_closing():
             self._transport.write(encode_frame(message))  # Needs no flow control, because the two sides take turns.
 
-    def _pop_message(self) -> ProcessMessage | None:
-        """Return the next message if it has arrived. Raise if it is invalid or never will."""
-        if (body := self._frames.pop()) is None:
-            if self._error is not None:
-                raise self._error
-            return None
-        message: ProcessMessage = _decode_message(body)
+    def _deliver(self) -> None:
+        """Handle the next message if it has arrived, or the failure if it is invalid or never will arrive."""
+        if (receiver := self._receiver) is None or self._handling is not None:
+            return
+        try:
+            if (body := self._frames.pop()) is None:
+                if self._error is not None:
+                    self._handle(self._fail(self._error), receiver)
+                return
+            message: ProcessMessage = _decode_message(body)
+        except (ValueError, msgspec.DecodeError) as error:
+            self._handle(self._fail(error), receiver)
+            return
         if message.run_id != self._run_id:
-            raise ValueError(f"expected a message for run {self._run_id}, got run {message.run_id}")
-        return message
+            mismatch = ValueError(f"expected a message for run {self._run_id}, got run {message.run_id}")
+            self._handle(self._fail(mismatch), receiver)
+        elif isinstance(message, RunResult):
+            self._receiver, self.has_standard_streams = None, message.has_standard_streams
+            receiver.on_result(message)
+        else:
+            self._handle(self._answer(message, receiver), receiver)
 
-    def _wake(self) -> None:
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_result(None)
+    def _handle(self, work: Coroutine[Any, Any, None], receiver: Receiver) -> None:
+        """Run `work` before the next message is delivered. If it raises, the request ends with that exception."""
+
+        def resume(task: asyncio.Task[None]) -> None:
+            self._handling = None
+            if (error := asyncio.CancelledError() if task.cancelled() else task.exception()) is None:
+                self._deliver()
+            elif self._receiver is receiver:
+                self._receiver = None
+                receiver.on_error(error)
+
+        self._handling = asyncio.Task(work, loop=self._loop, context=receiver.context.copy())
+        self._handling.add_done_callback(resume)
+
+    async def _answer(self, message: UpdateRequest | WaitReport, receiver: Receiver) -> None:
+        self._write(
+            await (_check_deadlock(message) if isinstance(message, WaitReport) else receiver.on_update(message))
+        )
+
+    async def _fail(self, error: Exception) -> None:
+        """Raise the exception that ends a request whose process has died or corrupted its socket."""
+        problem = await self._explain(error)
+        if not self._is_importing and self.has_been_idle and not self.flags[SharedFlag.HAS_READ_REQUEST]:
+            raise EndAttempt(ReleaseAction())  # It broke while idle, which is not this job's fault.
+        raise TaskProcessExitedError(problem, was_killed=self._popen.returncode == -signal.SIGKILL) from error
 
     def _check_liveness(self) -> None:
         """Make sure that reads end if the process hangs on startup, or exits while a fork keeps the socket open."""
-        is_starting = self._is_importing or not self.flags[SharedFlag.HAS_READ_REQUEST]
+        is_starting = self._receiver is not None and (self._is_importing or not self.flags[SharedFlag.HAS_READ_REQUEST])
         if not self.is_alive:
             # A fork that the task has made may hold the socket open. Killing the session closes the socket without
             # losing buffered messages.
             self._kill()
             # A fork that has left the session survives that, so also close this end.
             self._monitor = self._loop.call_later(LIVENESS_INTERVAL_S, self._transport.abort)
-        elif is_starting and SYSTEM_CLOCK.monotonic() > self._startup_deadline:
+        elif is_starting and SYSTEM_CLOCK.monotonic() > self.sent_at + _STARTUP_TIMEOUT_S + self._extra_startup_s:
             self.connection_lost(TimeoutError())
         else:
             self._monitor = self._loop.call_later(LIVENESS_INTERVAL_S, self._check_liveness)
 
     async def _explain(self, error: Exception) -> str:
-        """Describe why an exchange failed. After a disconnect, wait for the exit and kill the rest of the session."""
+        """Describe why a request failed. After a disconnect, wait for the exit and kill the rest of the session."""
         if isinstance(error, TimeoutError):
             return f"it did not start the task within {_STARTUP_TIMEOUT_S + self._extra_startup_s:g}s"
         if not isinstance(error, OSError | EOFError):

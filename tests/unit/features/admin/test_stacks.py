@@ -6,9 +6,8 @@ from unittest import mock
 import pytest
 
 from echomq import EchoMQ
-from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.job import ActiveJob, JobProcess
 from echomq.features.admin.reporting.stacks import StackReader
-from echomq.features.task_processes.task_process import TaskProcess
 from echomq.protocol.records import Token
 from tests.support.jobs import J1
 
@@ -24,7 +23,7 @@ async def test_job_in_a_task_process_is_not_shown_with_the_stack_of_the_worker(
     app = EchoMQ()
     task = app.task(executor="process" if is_in_process else "thread")(do_nothing)
     job.set_request(app.registry.decode(task.message().payload()))
-    job.asyncio_task, job.process = asyncio.current_task(), mock.Mock(TaskProcess) if is_in_process else None
+    job.asyncio_task, job.process = (None, mock.Mock(JobProcess)) if is_in_process else (asyncio.current_task(), None)
     reader = StackReader(lambda: [job], None)
 
     reader.log()

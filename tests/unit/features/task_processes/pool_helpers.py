@@ -3,7 +3,8 @@
 import asyncio
 import contextlib
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextvars import copy_context
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +16,9 @@ from echomq.engine.worker.attempt.outcome import (
     RetryDefaults,
 )
 from echomq.engine.worker.job import EarlierAttempts
-from echomq.features.task_processes.ipc import LoadRequest, RunRequest, UpdateReply, UpdateRequest
+from echomq.features.task_processes.ipc import LoadRequest, RunRequest, RunResult, UpdateReply, UpdateRequest
 from echomq.features.task_processes.process_pool import ProcessPool
+from echomq.features.task_processes.task_process import TaskProcess
 from tests.support.subprocesses import is_running
 from tests.unit.engine.worker.execution import cpu_tasks
 
@@ -48,8 +50,61 @@ def request_for(task: Task[..., Any], *args: object, **overrides: Any) -> RunReq
     return msgspec.structs.replace(request, **overrides)
 
 
-async def start_at_once(_process: object) -> None:
-    """An `on_started` that does nothing."""
+class _Job:
+    """The `Waiter` and the `Receiver` of one request."""
+
+    def __init__(self, request: RunRequest, on_update: Callable[[UpdateRequest], Awaitable[UpdateReply]]) -> None:
+        assert request.load is not None
+        self.load, self.context, self._on_update = request.load, copy_context(), on_update
+        self.process: TaskProcess | None = None
+        self.events: asyncio.Queue[RunResult | BaseException | None] = asyncio.Queue()
+
+    def on_loading(self) -> None:
+        pass
+
+    def on_process(self, process: TaskProcess) -> None:
+        self.process = process
+        self.events.put_nowait(None)
+
+    def on_result(self, result: RunResult) -> None:
+        self.events.put_nowait(result)
+
+    def on_error(self, error: BaseException) -> None:
+        self.events.put_nowait(error)
+
+    async def on_update(self, request: UpdateRequest) -> UpdateReply:
+        return await self._on_update(request)
+
+    async def next_event(self) -> RunResult | None:
+        if isinstance(event := await self.events.get(), BaseException):
+            raise event
+        return event
+
+
+async def exchange(
+    pool: ProcessPool,
+    request: RunRequest,
+    *,
+    on_update: Callable[[UpdateRequest], Awaitable[UpdateReply]],
+    on_started: Callable[[TaskProcess], object] = lambda _: None,
+) -> RunResult:
+    """Run a request in the pool, and raise `EndAttempt` if it fails. Cancelling this call kills the process."""
+    pool.acquire(job := _Job(request, on_update))
+    try:
+        await job.next_event()
+        assert job.process is not None
+        on_started(job.process)
+        job.process.job_count += 1
+        job.process.send(request, job)
+        result = await job.next_event()
+    except BaseException:
+        pool.withdraw(job) if job.process is None else pool.discard(job.process)
+        raise
+    pool.release(job.process)
+    assert result is not None
+    if result.failure is not None:
+        raise EndAttempt(result.failure, result.error)
+    return result
 
 
 async def run(pool: ProcessPool, request: RunRequest, updates: list[UpdateRequest] | None = None) -> Any:
@@ -61,7 +116,7 @@ async def run(pool: ProcessPool, request: RunRequest, updates: list[UpdateReques
         return UpdateReply()
 
     try:
-        result = (await pool.run(request, on_started=start_at_once, on_update=on_update)).value
+        result = (await exchange(pool, request, on_update=on_update)).value
     except EndAttempt as error:
         return error.action
     return None if result is None else json.loads(result)

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -27,9 +28,10 @@ from echomq.engine.worker.stats import TASK_PROCESS_BYTES
 from echomq.errors import EchoMQError, JobTimeoutError, ServerError, TaskProcessExitedError
 from echomq.features.output.writer import OutputChannel
 from echomq.features.task_processes import process_pool, task_process
-from echomq.features.task_processes.ipc import UpdateReply, UpdateRequest
+from echomq.features.task_processes.ipc import RunResult, UpdateReply, UpdateRequest
 from echomq.features.task_processes.process_pool import ProcessPool
 from echomq.features.task_processes.task_process import TaskProcess
+from echomq.protocol import Completion
 from tests.support.executor import saturated_executor
 from tests.unit.engine.worker.execution import cpu_tasks
 from tests.unit.engine.worker.execution.harness import (
@@ -39,11 +41,11 @@ from tests.unit.engine.worker.helpers import ManualLoopTime
 from tests.unit.features.task_processes.pool_helpers import (
     JOB_ID,
     eventually,
+    exchange,
     get_pid,
     open_pool,
     request_for,
     run,
-    start_at_once,
     wait_for_exit,
     wait_for_pids,
 )
@@ -87,12 +89,14 @@ class TestReuse:
     @pytest.mark.sample(1)
     @pytest.mark.parametrize("fd", [0, 1, 2])
     async def test_process_with_closed_standard_stream_is_replaced(
-        self, fd: int, caplog: pytest.LogCaptureFixture
+        self, fd: int, harness: ExecutorHarness, caplog: pytest.LogCaptureFixture
     ) -> None:
-        async with open_pool() as pool:
-            pid = await run(pool, request_for(cpu_tasks.close_fd, fd))
-            assert f"process {pid} after job {JOB_ID}: the task closed a standard stream" in caplog.text
-            assert await get_pid(pool) != pid
+        await harness.run(harness.register(cpu_tasks.close_fd), fd)
+        ((job, action),) = harness.finished
+        assert isinstance(action, Completion)
+        pid = int(action.result or 0)
+        assert f"process {pid} after job {job.job_id}: the task closed a standard stream" in caplog.text
+        assert await get_pid(harness.processes) != pid
 
 
 @pytest.mark.slow
@@ -170,8 +174,8 @@ class TestOutcomes:
 
         async with open_pool() as pool:
             request = request_for(cpu_tasks.depend_on_provider)
-            on_started = mock.AsyncMock(side_effect=lambda _: events.append(b"started"))
-            result = await pool.run(request, on_started=on_started, on_update=on_update)
+            on_started = mock.Mock(side_effect=lambda _: events.append(b"started"))
+            result = await exchange(pool, request, on_started=on_started, on_update=on_update)
             assert result.value == b"%d" % pool.pids[0]
         assert events == [b"started", b'"provider called"']
 
@@ -300,10 +304,10 @@ class TestCrashes:
     @pytest.mark.slow
     async def test_timeout_that_precedes_the_request_is_not_lost(self) -> None:
         request = request_for(cpu_tasks.pid, payload=cpu_tasks.pid.options(timeout=3600).message().payload())
-        on_started = mock.AsyncMock(side_effect=lambda process: process.interrupt(StopReason(Event.TIME_OUT, "late")))
+        on_started = mock.Mock(side_effect=lambda process: process.interrupt(StopReason(Event.TIME_OUT, "late")))
         async with open_pool() as pool:
             with pytest.raises(EndAttempt) as raised:
-                await pool.run(request, on_started=on_started, on_update=mock.AsyncMock())
+                await exchange(pool, request, on_started=on_started, on_update=mock.AsyncMock())
         assert isinstance(raised.value.error, ExceptionInfo)
         assert isinstance(rebuild_exception(raised.value.error), JobTimeoutError)
 
@@ -344,8 +348,10 @@ class TestSpawnFailure:
             raise OUT_OF_FILES
 
         async with open_pool(2) as pool:
-            on_started = mock.AsyncMock(side_effect=lambda _: started.set())
-            first = asyncio.create_task(pool.run(request_for(cpu_tasks.report), on_started=on_started, on_update=block))
+            on_started = mock.Mock(side_effect=lambda _: started.set())
+            first = asyncio.create_task(
+                exchange(pool, request_for(cpu_tasks.report), on_started=on_started, on_update=block)
+            )
             await started.wait()
             monkeypatch.setattr(TaskProcess, "start", fail_after_first_job)
             assert [await get_pid(pool)] == pool.pids
@@ -436,7 +442,7 @@ class TestMainScript:
     def run_script(self, tmp_path: Path, entry_point: str) -> str:
         path = tmp_path / "script.py"
         path.write_text(SCRIPT + entry_point)
-        env = {**os.environ, "PYTHONPATH": str(ROOT)}
+        env = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT / "src"), str(ROOT)])}
         return subprocess.check_output([sys.executable, path], env=env, text=True, stderr=subprocess.PIPE, timeout=120)
 
     @pytest.mark.slow
@@ -458,7 +464,7 @@ async def test_releasing_a_job_that_waits_for_a_process_ends_prefetching(monkeyp
 
         async def run_prefetched(_update: UpdateRequest) -> UpdateReply:
             with pytest.raises(TimeoutError):
-                await asyncio.wait_for(pool.run(request, on_started=start_at_once, on_update=run_prefetched), 0.001)
+                await asyncio.wait_for(exchange(pool, request, on_update=run_prefetched), 0.001)
             seen.append(pool.has_short_jobs)
             return UpdateReply()
 
@@ -466,7 +472,7 @@ async def test_releasing_a_job_that_waits_for_a_process_ends_prefetching(monkeyp
         request = request_for(cpu_tasks.report)
         await get_pid(pool)
         assert pool.has_short_jobs
-        await pool.run(request, on_started=start_at_once, on_update=run_prefetched)
+        await exchange(pool, request, on_update=run_prefetched)
     assert seen[0] is False
 
 
@@ -492,23 +498,22 @@ async def test_import_that_hangs_fails_the_attempt(monkeypatch: pytest.MonkeyPat
 
 
 async def test_fetch_limit_leaves_process_jobs_to_other_workers(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def exchange(*_args: object) -> object:
-        await finish.wait()
-        return mock.Mock()
+    async def run_job() -> None:
+        await exchange(pool, request_for(cpu_tasks.pid), on_update=mock.Mock())
 
-    clock, finish = ManualLoopTime(monkeypatch), asyncio.Event()
+    clock, receivers = ManualLoopTime(monkeypatch), list[Any]()
     pool, changes = ProcessPool(2), mock.Mock()
     pool.add_listener(changes)
-    monkeypatch.setattr(pool, "_load", mock.AsyncMock(return_value=mock.MagicMock(exchange=exchange, job_count=0)))
-    monkeypatch.setattr(pool, "_put_back", mock.Mock())
-    request = request_for(cpu_tasks.pid)
+    process = mock.MagicMock(send=lambda _, receiver: receivers.append(receiver), job_count=0, sent_at=0)
+    monkeypatch.setattr(pool, "_load", mock.AsyncMock(return_value=process))
+    monkeypatch.setattr(pool, "_discard", mock.Mock())
 
     def limits(unidentified: int = 0) -> list[int]:
         return [pool.fetch_limit(unidentified, only_processes=only) for only in (True, False)]
 
     assert (limits(), limits(1), limits(2)) == ([2, 2], [1, 1], [0, 0])
-    runs = asyncio.gather(*(pool.run(request, on_started=start_at_once, on_update=mock.Mock()) for _ in range(2)))
-    released = asyncio.create_task(pool.run(request, on_started=start_at_once, on_update=mock.Mock()))
+    runs = asyncio.gather(*(run_job() for _ in range(2)))
+    released = asyncio.create_task(run_job())
     await clock.advance(0)
     assert limits() == [0, 1]
     released.cancel()
@@ -516,6 +521,7 @@ async def test_fetch_limit_leaves_process_jobs_to_other_workers(monkeypatch: pyt
     assert limits() == [0, 0]
     await clock.advance(1_001)
     assert (limits(), limits(1), changes.call_count) == ([0, 1], [0, 0], 2)  # A mixed queue is not starved.
-    finish.set()
+    for receiver in receivers:
+        receiver.on_result(RunResult(1))
     await runs
     assert (limits(), changes.call_count) == ([2, 2], 4)

@@ -7,8 +7,8 @@ without using an attempt.
 
     start -> prepare -> middleware -> handler (event loop, thread or subprocess) -> _exit -> acknowledge
 
-Each job has its own context variables. An async or process job also has its own asyncio task. A sync job only needs an
-asyncio task if its preparation has to wait, because the thread pool reports the job's end with a callback.
+Each job has its own context variables. An async job also has its own asyncio task. A sync job only needs an asyncio
+task if its preparation has to wait, because a thread or a task process reports the job's end with a callback.
 
 A timeout, a cancellation, a lost lease, a shutdown and recycling are all *stops*, and go through `Executor.stop`. That
 method records the reason and interrupts the handler with `CancelledError`. The timeout of a sync handler raises
@@ -32,7 +32,7 @@ import asyncio
 import logging
 import math
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
@@ -51,7 +51,7 @@ from echomq.engine.worker.attempt.outcome import AckAction, EndAttempt, ReleaseA
 from echomq.engine.worker.attempt.state import Effect, Event, Phase, StopReason
 from echomq.engine.worker.execution.actions import ActionChooser, failure_has_callbacks
 from echomq.engine.worker.execution.callbacks import error_has_callbacks
-from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
+from echomq.engine.worker.execution.features import AttemptFeatures, ProcessEvents, WorkerResources
 from echomq.engine.worker.execution.hooks import CallbackRunner, EncodedResult, OutcomeHooks
 from echomq.engine.worker.execution.invoke import Invoker, MiddlewareChain
 from echomq.engine.worker.execution.prepare import JobPreparer
@@ -59,7 +59,7 @@ from echomq.engine.worker.execution.process_turns import ProcessTurns
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.timeouts import TimeoutTracker
 from echomq.engine.worker.feature import Feature
-from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, FailedCall, JobProcess, QueueResources
+from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, FailedCall, QueueResources
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import log_job_event
 from echomq.engine.worker.sentry import SDK_MODULE, enter_scope
@@ -70,7 +70,7 @@ from echomq.protocol.ids import JobId
 T = TypeVar("T")
 
 _ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # Looking up an enum member is slow in Python 3.11.
-_THREAD = TaskKind.THREAD
+_THREAD, _IN_TASK_PROCESS = TaskKind.THREAD, RecordState.IN_TASK_PROCESS
 _UNINTERRUPTED: Final = nullcontext()
 _TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
 _TIME_SLICE_S: Final = 0.05  # How long starting jobs may keep the event loop from its other work.
@@ -171,6 +171,7 @@ class Executor:
         self._jobs_since_process_job = 0
         self._on_prepared: Callable[[], None] | None = None
         self._process_turns: ProcessTurns | None = None
+        self._process_events = ProcessEvents(self._end_process_wait, self._on_process_ready, self._on_process_done)
         self._new_jobs: list[ActiveJob] = []
         self._time_slice_end: float | None = None
         self._late_report_timer: asyncio.TimerHandle | None = None
@@ -283,13 +284,16 @@ class Executor:
                 has_threads = True
         return has_threads
 
-    async def kill_processes(self) -> None:
-        """Kill the task processes that are still running a job, and wait until those jobs have finished."""
-        tasks = {job.asyncio_task for job in self.running if job.asyncio_task is not None and job.process is not None}
-        for job in self.running:
+    async def wait_for_processes(self) -> None:
+        """Wait until the stopped jobs have left their task processes."""
+        while any(job.process is not None for job in self.running):
+            self._may_be_idle.clear()
+            await self._may_be_idle.wait()
+
+    def kill_processes(self) -> None:
+        """Kill the task processes that are still running a job."""
+        for job in list(self.running):
             self._kill_process(job)
-        if tasks:
-            await asyncio.wait(tasks)
 
     def close(self) -> None:
         """Cancel timers and requests, and forget the handlers that are still running."""
@@ -325,11 +329,11 @@ class Executor:
         if with_tasks := [job for job in jobs if job.asyncio_task is not None]:
             self._loop.call_soon(self._watch_unstarted, with_tasks)
         # Without a backlog, starting this sync job is more urgent than the next fetch. Let its thread run first.
-        elif len(jobs) == 1 and self._queue.fetch.is_idle:
+        elif len(jobs) == 1 and self._queue.fetch.is_idle and jobs[0].process is None:
             self._resources.threads.hand_over()
 
     def _start_job(self, job: ActiveJob, may_decode: bool) -> None:  # noqa: FBT001 - a callback
-        """Pass a sync job to a thread if it can be prepared without waiting. Create a task for any other job.
+        """Pass a sync job to a thread or a process if it can be prepared without waiting. Or else create its task.
 
         `may_decode` is False once the time slice is used up. The job is then prepared in its task, which can yield.
         A batch, whose jobs have already been decoded, is always prepared in its task.
@@ -337,7 +341,9 @@ class Executor:
         CURRENT_JOB.set(job)
         try:
             invoker = self.preparer.try_prepare(job) if may_decode and job.request is None else None
-            if invoker and not (invoker.is_async or job.uses_task_process or self.preparer.must_report_start(job)):
+            if invoker and job.uses_task_process:
+                self._submit_to_process(job, invoker)
+            elif invoker and not (invoker.is_async or self.preparer.must_report_start(job)):
                 self._submit_to_thread(job, invoker)
             else:
                 job.asyncio_task = create_lazy_task(self._loop, self._run(job, invoker), _TASK_NAME)
@@ -354,7 +360,7 @@ class Executor:
         if job.asyncio_task is task:
             self.stop(job, Event.RELEASE)
 
-    async def _run(self, job: ActiveJob, invoker: Invoker | None) -> None:  # noqa: C901 - runs for every job
+    async def _run(self, job: ActiveJob, invoker: Invoker | None) -> None:
         """The body of a job's asyncio task. `invoker` is None if the job has yet to be prepared."""
         try:
             while (invoker is None or invoker.is_async) and self._should_yield():  # noqa: ASYNC110 - one iteration
@@ -383,14 +389,10 @@ class Executor:
                 except BaseException as error:
                     self._fail_on_loop(job, await self._backend.aconclude(job, error))
                     return
-            elif not job.uses_task_process:
-                job.asyncio_task = None
-                self._submit_to_thread(job, invoker)
-                return
             else:
-                job.result = result = EncodedResult(await self._run_in_subprocess(job))
-                stored = result.data if invoker.stores_result(job) else None
-                action = Completion(job.job_id, job.token, stored, invoker.result_ttl_ms)
+                job.asyncio_task = None
+                (self._submit_to_process if job.uses_task_process else self._submit_to_thread)(job, invoker)
+                return
         except BaseException as error:
             (self._fail_on_loop if invoker is None or invoker.is_async else self.fail)(job, error)
         else:
@@ -566,31 +568,79 @@ class Executor:
         else:
             self._exit_or_hold(job, result)
 
-    async def _run_in_subprocess(self, job: ActiveJob) -> bytes | None:
-        async def on_started(process: JobProcess) -> None:
-            if self.preparer.must_report_start(job):
-                await self.preparer.report_start(job)
-            job.start(RecordState.IN_TASK_PROCESS)
-            job.process = process
-            self._start_timer(job)  # Waiting for a subprocess does not count toward the timeout.
+    def _submit_to_process(self, job: ActiveJob, invoker: Invoker) -> None:
+        assert self._processes is not None
+        job.process = self._processes.create(job, invoker, self._process_events)
+        self.awaiting_process.add(job)
+        if (turns := self._process_turns) is not None and turns.is_contested:
+            # The job still counts as preparing, so the queue claims no other.
+            count_free = partial(self._processes.pool.fetch_limit, 0, only_processes=True)
+            self._continue_after(partial(turns.give_way, self._queue.keys, count_free), job, self._acquire_process)
+        else:
+            self._acquire_process(job)
+        if job in self.awaiting_process:
+            self._owner.limit_wait()
 
-        def on_acquired() -> None:
-            self.awaiting_process.discard(job)
+    def _continue_after(
+        self, wait: Callable[[], Awaitable[None]], job: ActiveJob, then: Callable[[ActiveJob], None]
+    ) -> None:
+        """Take the next step toward a task process after a wait, for which the job gets an asyncio task."""
+
+        async def resume() -> None:
+            await wait()
+            if job.process is not None:
+                job.asyncio_task = None
+                then(job)
+
+        def check(task: asyncio.Task[None]) -> None:
+            error = asyncio.CancelledError() if task.cancelled() else task.exception()
+            if error is not None and job.process is not None:
+                job.asyncio_task = None
+                job.process.abort(error)
+
+        assert job.process is not None
+        job.asyncio_task = job.process.context.copy().run(create_lazy_task, self._loop, resume(), _TASK_NAME)
+        job.asyncio_task.add_done_callback(check)
+
+    def _acquire_process(self, job: ActiveJob) -> None:
+        assert job.process is not None
+        self._end_preparation(job)
+        self._jobs_since_process_job = 0
+        job.process.acquire()
+
+    def _end_process_wait(self, job: ActiveJob) -> None:
+        if job in self.awaiting_process:
+            self.awaiting_process.remove(job)
             if self._process_turns is not None:
                 self._process_turns.record_start(self._queue.keys)
 
-        assert self._processes is not None
-        self.awaiting_process.add(job)
-        self._owner.limit_wait()
+    def _on_process_ready(self, job: ActiveJob) -> None:
+        self._end_process_wait(job)
+        if self.preparer.must_report_start(job):
+            self._continue_after(partial(self.preparer.report_start, job), job, self._start_in_process)
+        else:
+            self._start_in_process(job)
+
+    def _start_in_process(self, job: ActiveJob) -> None:
+        assert job.process is not None
         try:
-            if self._process_turns is not None:  # The job still counts as preparing, so the queue claims no other.
-                count_free = partial(self._processes.pool.fetch_limit, 0, only_processes=True)
-                await self._process_turns.give_way(self._queue.keys, count_free)
-            self._end_preparation(job)
-            self._jobs_since_process_job = 0
-            return await self._processes.run(job, on_acquired=on_acquired, on_started=on_started)
-        finally:
+            job.start(_IN_TASK_PROCESS)
+            self._start_timer(job)  # Waiting for a task process does not count toward the timeout.
+            job.process.send()
+        except BaseException as error:
+            job.process.abort(error)
+
+    def _on_process_done(self, job: ActiveJob, invoker: Invoker, result: bytes | BaseException | None) -> None:
+        job.process = None
+        if job.stop_reason is not None:
+            self._may_be_idle.set()
+        if isinstance(result, BaseException):
             self.awaiting_process.discard(job)
+            self.fail(job, result)
+        else:
+            job.result = EncodedResult(result)
+            stored = result if invoker.stores_result(job) else None
+            self._exit(job, Completion(job.job_id, job.token, stored, invoker.result_ttl_ms))
 
     # From the handler to the acknowledgement
 
@@ -616,7 +666,7 @@ class Executor:
 
         The job keeps its slot and its lease. A stop is only recorded, and `_finish` applies it.
         """
-        job.asyncio_task = job.process = None
+        job.asyncio_task = None
         job.is_interruptible = job.is_spared = False
         job.is_disarmed = True
         self._stop_timeout(job)
@@ -645,7 +695,6 @@ class Executor:
                 choose = partial(self.actions.for_error, job, error)
                 self._choose(job, choose, self._exit, in_thread=failure_has_callbacks(job, error))
 
-        job.process = None  # The task process may already be running another job.
         job.asyncio_task = self._loop.create_task(hold())  # Any stop cancels it, like a handler.
         job.asyncio_task.add_done_callback(end_hold)
 
@@ -761,8 +810,8 @@ class Executor:
             event = Event.RELEASE if event is Event.LOSE_LEASE else event
             if event is not batch.stopped_by and all(member.stop_reason for member in reversed(batch.jobs)):
                 self._apply(batch, event, message)
-        elif job.asyncio_task is None and not (job.is_interruptible and job.has_started):
-            return  # The thread is not `interruptible`, or has not started. A timeout or the exit interrupts it.
+        elif job.asyncio_task is None and not (job.has_started and (job.is_interruptible or job.process is not None)):
+            return  # It has not started, or its thread is not `interruptible`. A timeout or the exit interrupts it.
         elif outlives_loss or (event is Event.CANCEL and job.resists_cancellation):
             job.is_spared = True
         else:
@@ -771,11 +820,11 @@ class Executor:
     def _interrupt_handler(self, job: ActiveJob, reason: StopReason) -> None:
         """Raise an exception in a thread, a coroutine or a task process, even if it has been spared so far."""
         job.is_spared = False
-        if job.asyncio_task is None:
+        if job.asyncio_task is not None:
+            self._cancel_after_commits(job)
+        elif job.process is None:
             grace_ms = self._grace_ms(job) if reason.event is Event.TIME_OUT else self._cancel_timeout_ms(job)
             job.interrupt_thread(reason, grace_ms / 1000)
-        elif job.process is None:
-            self._cancel_after_commits(job)
         elif reason.event is not Event.TIME_OUT:
             job.has_seen_stop = True
             job.process.interrupt(reason)
@@ -798,10 +847,10 @@ class Executor:
     @staticmethod
     def _kill_process(job: ActiveJob) -> None:
         """Kill the job's task process, if it still has one. The job then exits."""
-        if job.process is not None and job.asyncio_task is not None and not job.asyncio_task.cancelling():
+        if job.process is not None and job.has_started:
             message = "Job has not stopped in time (%s); killing its subprocess, which cuts off any cleanup"
             log_job_event(logging.WARNING, "stuck", job, message, job.stop_message)
-            job.asyncio_task.cancel()
+            job.process.abort(asyncio.CancelledError())
 
     def _start_cancel_timer(self, job: ActiveJob) -> None:
         if job in self.running:
@@ -857,6 +906,8 @@ class Executor:
             self._cancel_timeouts.discard(job, self._cancel_timeout_ms(job))
             self._kill_timeouts.discard(job, self._cancel_timeout_ms(job))
             self.stuck.discard(job)
+            if job.process is not None:  # The job was stopped while it waited for a task process.
+                job.process.abort(asyncio.CancelledError())
             # If this attempt had lost its lease, the job's next attempt in this worker may be waiting for it to exit.
             if job.has_started and (exited := self._queue.lost_handlers.pop(job.job_id, None)) is not None:
                 exited.set()

@@ -18,7 +18,7 @@ from echomq.engine.session.server_clock import ServerClock
 from echomq.engine.tasks.context import ContextBackend
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
-from echomq.engine.worker.execution.invoke import Resolver
+from echomq.engine.worker.execution.invoke import Invoker, Resolver
 from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.job import ActiveJob, JobProcess
@@ -55,6 +55,20 @@ class TaskProcesses(Protocol):
         """Tell the task processes of the shutdown. If the shutdown was requested, set their `Context.stopping`."""
 
 
+class ProcessEvents(Struct, frozen=True):
+    """The executor's callbacks for a `JobProcess`.
+
+    Attributes:
+        on_loading: The job waits for a process to start or to import its task, and not for other jobs.
+        on_ready: The job has its process.
+        on_done: The attempt has ended with this encoded result or this exception, possibly before it started.
+    """
+
+    on_loading: Callable[[ActiveJob], None]
+    on_ready: Callable[[ActiveJob], None]
+    on_done: Callable[[ActiveJob, Invoker, bytes | BaseException | None], None]
+
+
 class ProcessRunner(Protocol):
     """Runs the process jobs of one queue."""
 
@@ -62,10 +76,8 @@ class ProcessRunner(Protocol):
     def pool(self) -> TaskProcesses:
         """The processes, which all queues share."""
 
-    async def run(
-        self, job: ActiveJob, *, on_acquired: Callable[[], None], on_started: Callable[[JobProcess], Awaitable[None]]
-    ) -> bytes | None:
-        """Return the encoded result of a prepared job. Cancelling this call kills its process."""
+    def create(self, job: ActiveJob, invoker: Invoker, events: ProcessEvents) -> JobProcess:
+        """Return the object that runs a prepared job in a task process. Call this in the job's context."""
 
 
 class AttemptFeatures(Struct, frozen=True, kw_only=True):

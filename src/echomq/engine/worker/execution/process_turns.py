@@ -34,6 +34,11 @@ class ProcessTurns:
         self._losses: dict[QueueKeys, int] = {}  # How many processes each overtaken queue has lost to others.
         self._started = asyncio.Event()
 
+    @property
+    def is_contested(self) -> bool:
+        """Whether any queue has been overtaken. If not, `give_way` would return at once."""
+        return bool(self._losses)
+
     def record_release(self, queue: QueueKeys) -> None:
         """Record that a queue has released a job for lack of a process."""
         self._losses.setdefault(queue, 1)
@@ -46,8 +51,6 @@ class ProcessTurns:
 
     async def give_way(self, queue: QueueKeys, count_free: Callable[[], int]) -> None:
         """Wait briefly while the free processes are all needed by queues whose turn comes first."""
-        if not self._losses:
-            return
         try:
             async with asyncio.timeout(_MAX_WAIT_S):
                 while 0 < count_free() <= len(self._queues_ahead_of(queue)):

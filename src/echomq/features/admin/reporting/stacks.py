@@ -71,14 +71,14 @@ class StackReader:
 
     def _is_on_loop(self, job: ActiveJob) -> bool:
         """Return whether the job's code is executing on the event loop at this moment."""
-        # A task process can be running the job before the coroutine that has sent it there is suspended.
-        task = job.asyncio_task if job.process is None else None
-        return task is not None and task is asyncio.current_task(self._loop)
+        return job.asyncio_task is not None and job.asyncio_task is asyncio.current_task(self._loop)
 
     def _format(self, job: ActiveJob) -> str | None:
         """Return the job's stack, or None if it runs in a task process."""
+        if job.process is not None:
+            return None
         if (task := job.asyncio_task) is None:
             return format_thread_stack(job.thread_id)
         if self._is_on_loop(job):
             return format_thread_stack(self._loop_thread_id)
-        return None if job.uses_task_process else format_task_stack(task)
+        return format_task_stack(task)
