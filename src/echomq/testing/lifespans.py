@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 
 from echomq.engine.tasks.lifespans import DeclaredLifespan
+from echomq.engine.worker.execution.ambient import adopt_flask_app, find_flask_app
 
 
 class KeptLifespans:
@@ -27,6 +28,7 @@ class KeptLifespans:
         # What each kept lifespan has yielded, by its position among the application's lifespans. There can be gaps,
         # because a drain skips the lifespans of other queues.
         self._resources: dict[int, object] = {}
+        self._flask_apps: dict[int, object] = {}
         self._stack = ExitStack()
 
     def wrap(self, lifespans: Sequence[DeclaredLifespan]) -> list[DeclaredLifespan]:
@@ -36,6 +38,7 @@ class KeptLifespans:
         def open_lifespan(position: int) -> AbstractAsyncContextManager[object] | AbstractContextManager[object]:
             nonlocal has_entered_async
             if position in self._resources:
+                adopt_flask_app(self._flask_apps[position])
                 return nullcontext(self._resources[position])
             manager = lifespans[position].open()
             has_entered_async = has_entered_async or isinstance(manager, AbstractAsyncContextManager)
@@ -57,5 +60,7 @@ class KeptLifespans:
         context, entered = copy_context(), ExitStack()
         self._stack.callback(lambda: thread.submit(lambda: context.run(entered.close)).result())
         resource = await asyncio.wrap_future(thread.submit(lambda: context.run(entered.enter_context, manager)))
+        self._flask_apps[position] = flask_app = context.run(find_flask_app)
+        adopt_flask_app(flask_app)
         self._resources.setdefault(position, resource)  # A concurrent drain may have been faster.
         yield resource

@@ -30,6 +30,7 @@ from echomq.engine.tasks.context import Context, Dependency, DependencyOverrides
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.lifespans import Lifespan, LifespanResources
 from echomq.engine.worker import sentry
+from echomq.engine.worker.execution.ambient import adopt_flask_app, find_flask_app
 from echomq.errors import InvalidOptionError, InvalidTaskError
 
 _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -57,16 +58,18 @@ async def _enter_sync_lifespan(
     """Enter a sync lifespan in a thread.
 
     The lifespan may initialize Sentry and set tags for all jobs, so the caller takes over that thread's Sentry scopes.
+    The same goes for a Flask context.
     """
 
     @contextmanager
-    def enter() -> Iterator[tuple[object, sentry.Scopes | None]]:
+    def enter() -> Iterator[tuple[object, sentry.Scopes | None, object]]:
         with manager as resource:
             check()
-            yield resource, sentry.get_scopes()
+            yield resource, sentry.get_scopes(), find_flask_app()
 
-    async with enter_in_thread(enter(), "echomq-lifespan") as (resource, scopes):
+    async with enter_in_thread(enter(), "echomq-lifespan") as (resource, scopes, flask_app):
         sentry.set_scopes(scopes)
+        adopt_flask_app(flask_app)
         yield resource
 
 

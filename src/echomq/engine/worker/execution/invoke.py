@@ -25,6 +25,7 @@ from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
+from echomq.engine.worker.execution.ambient import find_flask_app, new_flask_context
 from echomq.engine.worker.execution.callbacks import TaskCallbacks
 from echomq.engine.worker.execution.dependencies import Injector
 from echomq.engine.worker.job import ActiveBatch, ActiveJob
@@ -277,6 +278,8 @@ class MiddlewareChain:
 
     `encode` also runs inside the hooks, so that they see an invalid result. If a hook suppresses the exception, the
     handler counts as having returned None.
+
+    If the application has pushed a Flask context, a new one encloses the hooks. Create the chain after the lifespans.
     """
 
     __slots__ = ("_around", "_around_async", "has_async_hooks", "has_sync_hooks")
@@ -284,6 +287,9 @@ class MiddlewareChain:
     def __init__(self, middleware: MiddlewareStack) -> None:
         self._around = middleware.hooks("around")
         self._around_async = middleware.hooks("around_async", inherited_from="around")
+        if find_flask_app() is not None:
+            self._around = [lambda _: new_flask_context(), *self._around]
+            self._around_async = [lambda _: new_flask_context(), *self._around_async]
         self.has_sync_hooks = bool(self._around)
         self.has_async_hooks = bool(self._around_async)
 
