@@ -1,7 +1,5 @@
-"""A worker warns once about each log file that several of its processes rotate."""
+"""The standard rotating handlers lose no lines, although several processes of a worker write to their files."""
 
-import re
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -15,31 +13,41 @@ from tests.support.subprocesses import environ_without_settings
 pytestmark = pytest.mark.slow
 
 APP = """
-import logging, os, queue
+import logging, os, time
 from logging.handlers import *
 from echomq import EchoMQ, Worker
 
 app = EchoMQ()
-logging.getLogger("shop.orders").addHandler(TimedRotatingFileHandler("timed.log"))
-listener = QueueListener(queue.Queue(), RotatingFileHandler("sized.log", maxBytes=1000, backupCount=1))
-safe = logging.getLogger("safe")
-safe.addHandler(WatchedFileHandler("watched.log"))
-safe.addHandler(RotatingFileHandler("never-rotated.log"))
-safe.addHandler(TimedRotatingFileHandler(f"own-{os.getpid()}.log"))
+log = logging.getLogger("shop")
+log.propagate = False
+log.addHandler(TimedRotatingFileHandler("timed.log", when="S"))
+log.addHandler(RotatingFileHandler("sized.log", maxBytes=500, backupCount=100))
 
-@app.task(name="work", executor=os.environ["EXECUTOR"])
-def work() -> None: ...
+def write(name: str) -> None:
+    open(f"started-{name}", "w").close()
+    while not (os.path.exists("started-a") and os.path.exists("started-b")):
+        time.sleep(0.01)
+    for number in range(300):  # Spans a rotation of the timed handler.
+        log.warning("%s-%d", name, number)
+        time.sleep(0.004)
+
+@app.task(name="in_task_process", executor="process")
+def in_task_process() -> None:
+    write("a")
+
+@app.task(name="in_worker_process", executor="thread")
+def in_worker_process() -> None:
+    write("b")
+
+@app.lifespan
+async def enqueue():
+    await in_task_process.aenqueue()
+    await in_worker_process.aenqueue()
+    yield
 
 if __name__ == "__main__":
-    with app:
-        work.enqueue_many([(), ()])
-        Worker(app, max_jobs=2).run()
+    Worker(app, max_jobs=2).run()
 """
-SHARED = ["sized.log", "timed.log"]
-
-
-def warned_files(log: str) -> list[str]:
-    return sorted(Path(file).name for file in re.findall(r"write to (\S+), .*WatchedFileHandler", log))
 
 
 @pytest.fixture
@@ -49,29 +57,22 @@ def folder(tmp_path: Path, server: RealServer) -> Path:
     return tmp_path
 
 
-@pytest.mark.parametrize(
-    ("processes", "executor", "expected"),
-    [
-        (1, "thread", []),
-        (3, "thread", SHARED),
-        (1, "process", SHARED),
-    ],
-)
-async def test_command_warns_once(
-    server: RealServer, folder: Path, processes: int, executor: str, expected: list[str]
-) -> None:
-    flags = (f"--processes={processes}", "--process-pool-size=2")
-    async with start_worker(server.url, *flags, app="rotated:app", cwd=folder, EXECUTOR=executor) as worker:
-        await worker.wait_for_log(") started", times=processes)
-        worker.signal(signal.SIGTERM)
+def check_files(folder: Path) -> None:
+    expected = sorted(f"{name}-{number}" for name in "ab" for number in range(300))
+    for pattern in ("timed.log*", "sized.log*"):
+        files = list(folder.glob(pattern))
+        assert len(files) > 1
+        assert sorted(line for file in files for line in file.read_text().split()) == expected
+    assert all(490 <= file.stat().st_size <= 500 for file in folder.glob("sized.log.*"))
+
+
+async def test_command_keeps_every_line(server: RealServer, folder: Path) -> None:
+    async with start_worker(server.url, "--burst", app="rotated:app", cwd=folder) as worker:
         assert await worker.exit_code() == 0
-    assert warned_files("\n".join(worker.log)) == expected
+    check_files(folder)
 
 
-def test_in_process_worker_warns_about_its_task_processes(server: RealServer, folder: Path) -> None:
-    environ = environ_without_settings() | {"ECHOMQ_URL": server.url, "EXECUTOR": "process"}
-    command = [sys.executable, "rotated.py"]
-    result = subprocess.run(
-        command, cwd=folder, env=environ, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=True
-    )
-    assert warned_files(result.stderr) == SHARED
+def test_in_process_worker_keeps_every_line(server: RealServer, folder: Path) -> None:
+    environ = environ_without_settings() | {"ECHOMQ_URL": server.url}
+    subprocess.run([sys.executable, "rotated.py"], cwd=folder, env=environ, timeout=WAIT_TIMEOUT_S, check=True)
+    check_files(folder)

@@ -148,13 +148,70 @@ def warn_about_shared_files(files: Iterable[str]) -> None:
         )
 
 
+_rotation: Final = threading.local()
+
+
+def _share_rotating_files() -> None:
+    """Make the standard rotating handlers, which assume that one process writes to a file, safe in several."""
+    if (standard := sys.modules.get("logging.handlers")) is None or sys.platform == "win32":
+        return
+    handlers = [reference() for reference in vars(logging)["_handlerList"]]  # Includes those of a `QueueListener`.
+    for logger in (logging.root, *logging.root.manager.loggerDict.values()):  # `dictConfig` empties that list.
+        handlers += getattr(logger, "handlers", ())
+    for handler in handlers:
+        is_timed = isinstance(handler, standard.TimedRotatingFileHandler)
+        is_sized = isinstance(handler, standard.RotatingFileHandler) and handler.maxBytes and handler.backupCount
+        has_lock = any(base.__module__ == "concurrent_log_handler" for base in type(handler).__mro__)
+        if (is_timed or is_sized) and not has_lock:
+            vars(handler).setdefault("emit", partial(_emit_shared, handler))
+
+
+def _emit_shared(handler: Any, record: logging.LogRecord) -> None:
+    """Replace a rotating handler's `emit`. Lock the file, follow another process's rotation, and write."""
+    with contextlib.ExitStack() as stack:
+        # A signal handler or a formatter may log while this thread has the lock. Without the lock, as on a file system
+        # that has none, the handler works as it always does.
+        if not getattr(_rotation, "is_locked", False):
+            stack.callback(setattr, _rotation, "is_locked", False)  # noqa: FBT003 - positional-only
+            _rotation.is_locked = True
+            with contextlib.suppress(OSError, ValueError):
+                _follow_rotation(handler, _lock_file(handler.baseFilename, stack))
+        type(handler).emit(handler, record)
+
+
+def _lock_file(path: str, stack: contextlib.ExitStack) -> os.stat_result:
+    """Lock the file that has this path, until the stack is closed."""
+    import fcntl  # noqa: PLC0415 - Windows does not have it
+
+    while True:  # Repeats only if another process has rotated the file during the wait.
+        file = stack.enter_context(open(path, "ab", buffering=0))  # noqa: PTH123, SIM115
+        fcntl.flock(file, fcntl.LOCK_EX)
+        stack.callback(fcntl.flock, file, fcntl.LOCK_UN)  # Closing is not enough if another thread has forked.
+        with contextlib.suppress(FileNotFoundError):
+            if os.path.samestat(status := os.fstat(file.fileno()), os.stat(path)):  # noqa: PTH116
+                return status
+        fcntl.flock(file, fcntl.LOCK_UN)
+
+
+def _follow_rotation(handler: Any, current: os.stat_result) -> None:
+    if handler.stream is not None and os.path.samestat(os.fstat(handler.stream.fileno()), current):
+        handler.stream.seek(0, os.SEEK_END)  # The handler takes its position for the size of the file.
+        return
+    stream, handler.stream = handler.stream, None  # The handler opens the file again.
+    if hasattr(handler, "rolloverAt"):  # Otherwise it would rotate the new file too, and might overwrite the backup.
+        handler.rolloverAt = handler.computeRollover(int(current.st_mtime))
+    if stream is not None:
+        stream.close()
+
+
 # Errors
 
 _reported: Final[set[tuple[str, str]]] = set()
 
 
 def guard_handlers() -> None:
-    """Keep the existing handlers from raising in a task that logs."""
+    """Keep the existing handlers from raising in a task that logs, and from losing other processes' lines."""
+    _share_rotating_files()
     for logger in (logging.root, *logging.root.manager.loggerDict.values()):
         for handler in logger.handlers if isinstance(logger, logging.Logger) else ():
             # loguru catches its own errors, and would name `_handle_guarded` as the origin of every line.
