@@ -6,41 +6,36 @@ libraries, so this module must not import them.
 """
 
 import os
-from pathlib import Path
+from functools import partial
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import Metric
-from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 
+from echomq.observability.application_metrics import (
+    DIRECTORY_VARIABLE,
+    ApplicationMetrics,
+    collect_application_metrics,
+)
 from echomq.observability.prometheus import worker_families
 from echomq.supervisor.launcher import Launcher
-from echomq.supervisor.log_config import LOG
 from echomq.supervisor.main import main as supervise
 from echomq.supervisor.metrics_report import MetricsReport
 
 
 def main(launcher: Launcher, config_json: str) -> int:
     """Run the supervisor and return its exit code."""
-    return supervise(launcher, config_json, render_metrics=_render)
+    with collect_application_metrics() as application:
+        if application is not None and not os.environ.get(DIRECTORY_VARIABLE):
+            launcher.set_variable(DIRECTORY_VARIABLE, str(application.directory))
+        return supervise(launcher, config_json, render_metrics=partial(_render, application))
 
 
-def _render(report: MetricsReport) -> bytes:
+def _render(application: ApplicationMetrics | None, report: MetricsReport) -> bytes:
     registry = CollectorRegistry()
-    registry.register(_StaticCollector([*worker_families(report), *_read_application_metrics()]))
+    families = [*worker_families(report), *(() if application is None else application.read())]
+    registry.register(_StaticCollector(families))
     return generate_latest(registry)
-
-
-def _read_application_metrics() -> list[Metric]:
-    """Read the files that tasks write if the application uses the multiprocess mode of prometheus-client."""
-    directory = os.environ.get("PROMETHEUS_MULTIPROC_DIR")
-    if not directory:
-        return []
-    try:
-        return list(MultiProcessCollector.merge(map(str, Path(directory).glob("*.db"))))  # type: ignore[no-untyped-call]
-    except Exception as error:  # A corrupt file raises almost anything, and must not hide the worker's metrics.
-        LOG.warning("Cannot read the metrics in PROMETHEUS_MULTIPROC_DIR: %r", error)
-        return []
 
 
 class _StaticCollector(Collector):

@@ -66,7 +66,8 @@ class Launcher:
 
     def __init__(self, *, reload: bool) -> None:
         # Bytecode caches use one-second timestamps, so they could hide a quick edit.
-        self.release = ReleaseLocator({**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if reload else dict(os.environ))
+        self._environ = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if reload else dict(os.environ)
+        self.release = ReleaseLocator(self._environ)
         self._waiting: ChildInterpreter | None = None
 
     def keep_after_exec(self) -> list[int] | None:
@@ -76,6 +77,12 @@ class Launcher:
     def adopt(self, inherited: list[int]) -> None:
         """Take over the interpreter that the command started before it became the supervisor."""
         self._waiting = ChildInterpreter.adopt(*inherited)
+
+    def set_variable(self, name: str, value: str) -> None:
+        """Add to the environment of the worker processes. Call this before the first `start`."""
+        self._environ[name] = value
+        self.close()  # The waiting interpreter lacks the variable.
+        self.start_early()
 
     def start_early(self) -> None:
         """Start the interpreter for the first `start`. If this fails, `start` tries again and reports the error."""

@@ -1,5 +1,6 @@
 """The metrics endpoint of real worker processes."""
 
+import json
 import os
 import signal
 import socket
@@ -9,14 +10,23 @@ from types import ModuleType
 
 import pytest
 
+from echomq import EchoMQ
 from tests.faults.runtime.helpers import children_of, start_worker
-from tests.support.metrics import metrics_url, scrape, scrape_until
+from tests.support.metrics import Scrape, metrics_url, scrape, scrape_until
 from tests.support.servers import RealServer
 
 pytestmark = pytest.mark.slow
 
 METRICS = ("--metrics-port", "0", "--shutdown-timeout", "0.1")
 MEASURED = "tests.faults.runtime.measured:app"
+COUNTED = "tests.faults.runtime.counted:app"
+
+
+async def start_and_stop(server: RealServer, temporary: Path) -> None:
+    async with start_worker(server.url, *METRICS, TMPDIR=str(temporary)) as worker:
+        await worker.wait_for_log(") started")
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
 
 
 async def test_counters_add_up_over_recycled_and_killed_processes(
@@ -53,6 +63,10 @@ async def test_counters_add_up_over_recycled_and_killed_processes(
             url, lambda s: s.get("worker_process_exits_total", reason="crashed") == 2, since=done
         )
         assert killed.get("worker_attempts_total") == 17
+        in_use = os.listdir(tmp_path)  # noqa: PTH208
+        await start_and_stop(server, tmp_path)
+        assert os.listdir(tmp_path) == in_use  # noqa: PTH208
+    await start_and_stop(server, tmp_path)  # It deletes the directory of the supervisor that was killed.
     assert os.listdir(tmp_path) == []  # noqa: PTH208
 
 
@@ -70,6 +84,46 @@ async def test_serves_application_metrics_and_a_blocked_process(server: RealServ
         with pytest.raises(urllib.error.HTTPError, match="404") as error:
             await scrape(url.removesuffix("metrics"))
         error.value.close()
+
+
+async def enqueue_orders(server: RealServer, *orders: dict[str, object]) -> None:
+    async with EchoMQ(server.url) as app:
+        for arguments in orders:
+            await app.ajobs("counted").enqueue(json.dumps({"task": "order", "args": arguments}).encode())
+
+
+def values_of(metrics: Scrape, name: str) -> list[float]:
+    return [sample.value for sample in metrics.samples if sample.name == name]
+
+
+async def test_application_metrics_outlast_task_processes(server: RealServer, tmp_path: Path) -> None:
+    server.execute("FLUSHALL")
+    flags = (*METRICS, "--max-jobs-per-child", "50")
+    async with start_worker(server.url, *flags, app=COUNTED, ECHOMQ_PROCESSES="", TMPDIR=str(tmp_path)) as worker:
+        url = await metrics_url(worker)
+        first = await scrape(url)
+        await enqueue_orders(server, *[{"amount": 1}] * 119, {"amount": 500, "crashes": True})
+        await scrape_until(url, lambda s: s.get("worker_dead_lettered_total") == 1, since=first)
+        # The gauges of the three processes that have run jobs are gone.
+        last = await scrape_until(url, lambda s: not any(values_of(s, "shop_latest")), since=first)
+        assert values_of(last, "shop_orders_total") == [120]
+        assert (values_of(last, "shop_amounts_bucket"), values_of(last, "shop_amounts_sum")) == ([119, 120], [619])
+        assert (values_of(last, "shop_largest"), values_of(last, "shop_busy")) == ([500], [0])
+        # That leaves the archive, the worker process and at most one task process.
+        assert 2 <= len(list(tmp_path.glob("*/counter_*.db"))) <= 3  # noqa: ASYNC240
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
+    assert os.listdir(tmp_path) == []  # noqa: PTH208
+
+
+async def test_application_that_serves_its_own_metrics_counts_every_job(server: RealServer) -> None:
+    server.execute("FLUSHALL")
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    await enqueue_orders(server, *[{"amount": 1}] * 120)
+    async with start_worker(server.url, app=COUNTED, ECHOMQ_PROCESSES="", OWN_PORT=str(port)) as worker:
+        await worker.wait_for_log("Job completed", times=120)
+        assert values_of(await scrape(f"http://127.0.0.1:{port}/metrics"), "shop_orders_total") == [120]
 
 
 @pytest.mark.extended
