@@ -8,7 +8,7 @@ import signal
 import time
 from pathlib import Path
 
-from echomq import Context, EchoMQ, Fail
+from echomq import Context, EchoMQ, Fail, Retry, Snooze
 from echomq.engine.worker.ack.acker import Acker
 from echomq.tasks import BatchItem
 
@@ -47,7 +47,7 @@ def hold() -> None:
         time.sleep(3600)
 
 
-@app.task
+@app.task(executor="thread")
 def crash_in_thread(ctx: Context, how: str) -> None:
     start(ctx)
     while HOLD.exists():
@@ -66,7 +66,7 @@ def crash_in_process(how: str) -> None:
     crash(how)
 
 
-@app.task(retry_on=())
+@app.task(retry_on=(), executor="thread")
 def in_thread(ctx: Context) -> None:
     start_healthy(ctx)
     hold()
@@ -84,25 +84,25 @@ def in_process(ctx: Context) -> None:
     hold()
 
 
-@app.batch_task(max_size=2, max_wait=3600 if IS_FIRST_PROCESS else 0.01, retry_on=())
+@app.batch_task(max_size=2, max_wait=3600 if IS_FIRST_PROCESS else 0.01, retry_on=(), executor="thread")
 def in_batch(items: list[BatchItem[int]]) -> None:
     for item in items:
         start_healthy(item.context)
     hold()
 
 
-@app.task(retry_on=())
+@app.task(retry_on=(), executor="thread")
 def succeed(ctx: Context) -> None:
     start_healthy(ctx)
 
 
-@app.task(max_attempts=1)
+@app.task(max_attempts=1, executor="thread")
 def fail_once(ctx: Context) -> None:
     start(ctx)
     raise ValueError
 
 
-@app.task
+@app.task(executor="thread")
 def fail_for_good(ctx: Context) -> None:
     start(ctx)
     raise Fail("no")
@@ -122,3 +122,71 @@ def trip(ctx: Context, hold_file: str) -> None:
     for name in ("flight", "hotel", "car"):
         ctx.options(undo=cancel).step(name, book, name)
     raise Fail("no visa")
+
+
+@app.task(retry_on=(), backoff=3600)
+def crash_by_default(ctx: Context, how: str) -> None:
+    start(ctx)
+    crash(how)
+
+
+@app.batch_task(max_size=3, max_wait=0.05)
+def crash_in_batch(items: list[BatchItem[str]]) -> None:
+    for item in items:
+        (start if item.value else start_healthy)(item.context)
+    for how in filter(None, (item.value for item in items)):
+        crash(how)
+
+
+def _wait(ctx: Context, hold_file: str) -> int:
+    start(ctx)
+    while Path(hold_file).exists():
+        time.sleep(0.01)
+    return ctx.retries
+
+
+@app.task(retry_on=())
+def wait(ctx: Context, hold_file: str) -> int:
+    os.write(1, f"waiting in {os.getpid()}\n".encode())
+    return _wait(ctx, hold_file)
+
+
+@app.task(executor="thread")
+def wait_in_thread(ctx: Context, hold_file: str) -> int:
+    return _wait(ctx, hold_file)
+
+
+@app.task(executor="process")
+def wait_in_process(ctx: Context, hold_file: str) -> int:
+    return _wait(ctx, hold_file)
+
+
+@app.task
+def never_fit(ctx: Context) -> None:
+    """The test kills the container when it sees this line."""
+    os.write(1, f"out of memory {ctx.job_id}\n".encode())
+    time.sleep(3600)
+
+
+@app.task
+def poll(ctx: Context, ending: str) -> None:
+    """End the first three runs after the two lost ones without completing."""
+    start(ctx)
+    if ctx.attempt <= 5:
+        if ending == "sleep":
+            for index in range(3):
+                ctx.sleep(f"pause {index}", 0.01)
+        raise Snooze(0.01) if ending == "snooze" else Retry(0.01)
+
+
+@app.task
+def import_pages(ctx: Context, how: str) -> int:
+    """Import 30 pages, and be cut off after every eighth, by a crash or else by the test."""
+    first = ctx.checkpoint_value or 0
+    assert isinstance(first, int)
+    for page in range(first + 1, 31):
+        ctx.checkpoint(page)
+        if page % 8 == 0:
+            os.write(1, f"page {page}\n".encode())
+            crash(how) if how else time.sleep(3600)
+    return first

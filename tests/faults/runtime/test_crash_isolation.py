@@ -1,6 +1,7 @@
 """Only the job that crashes a process of `echomq worker` is dead-lettered for it."""
 
 import asyncio
+import contextlib
 import importlib
 import os
 import signal
@@ -15,7 +16,7 @@ import pytest
 
 from echomq import JobFailedError, JobHandle
 from echomq.protocol.queries.records import StoredJob
-from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, children_of, start_worker
+from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
 from tests.support.servers import RealServer
 from tests.support.workers import eventually, wait_for_counts
 
@@ -40,7 +41,28 @@ def hold(tmp_path: Path) -> Path:
 
 
 def run_worker(server: RealServer, *arguments: str, **environ: Any) -> AbstractAsyncContextManager[WorkerCommand]:
+    environ = {"ECHOMQ_PROCESSES": "", "ECHOMQ_PROCESS_POOL_SIZE": "", **environ}
     return start_worker(server.url, *arguments, app=f"{MODULE}:app", **environ)
+
+
+async def expire_leases(tasks: ModuleType, *held: JobHandle[Any]) -> None:
+    """Skip the wait for the leases of a worker that has vanished."""
+    jobs = tasks.app.ajobs("default")
+    rows = [await jobs.get_job(job.job_id) for job in held]
+    await jobs.consumer.extend_many([(row.job_id, row.attempts) for row in rows], lease_ms=1)
+
+    async def has_reaped() -> bool:
+        await jobs.reap(max_attempts=20, max_crashes=3)
+        return bool((await jobs.counts(("active",)))["active"] == 0)
+
+    await eventually(has_reaped)
+
+
+async def make_suspect(tasks: ModuleType, job: JobHandle[Any]) -> None:
+    """Have the only waiting job lose its worker twice."""
+    for _ in range(2):
+        await tasks.app.ajobs("default").consumer.claim(lease_ms=60_000)
+        await expire_leases(tasks, job)
 
 
 def starts(worker: WorkerCommand) -> Counter[str]:
@@ -75,6 +97,7 @@ async def test_only_the_crashing_job_of_ten_is_dead(server: RealServer, tasks: M
     [
         ("crash_in_thread", "segfault", "SIGSEGV", []),
         ("crash_in_process", "abort", "SIGABRT", []),
+        ("crash_by_default", "segfault", "SIGSEGV", []),
         ("crash_in_process", "segfault", "SIGSEGV", ["--preload"]),
         pytest.param("crash_in_loop", "abort", "SIGABRT", [], marks=pytest.mark.extended),
         pytest.param("crash_in_loop", "abort", "SIGABRT", ["--preload"], marks=pytest.mark.extended),
@@ -123,13 +146,7 @@ async def test_kill_of_the_whole_tree_charges_only_started_jobs(
         await wait_for_counts(jobs, active=2)
         for pid in (worker.pid, *children_of(worker.pid)):
             os.killpg(pid, signal.SIGKILL)
-    await jobs.consumer.extend_many([(job.job_id, 1) for job in (collected, started)], lease_ms=1)
-
-    async def has_reaped() -> bool:
-        await jobs.reap(max_attempts=20, max_crashes=3)
-        return bool((await jobs.counts(("active",)))["active"] == 0)
-
-    await eventually(has_reaped)
+    await expire_leases(tasks, collected, started)
     await failure_of(started)
     row = await jobs.get_job(collected.job_id)
     assert isinstance(row, StoredJob)
@@ -139,18 +156,12 @@ async def test_kill_of_the_whole_tree_charges_only_started_jobs(
 async def test_kill_of_the_whole_tree_repeats_only_the_undo_in_progress(
     server: RealServer, tasks: ModuleType, hold: Path
 ) -> None:
-    jobs, job = tasks.app.ajobs("default"), await tasks.trip.aenqueue(str(hold))
+    job = await tasks.trip.aenqueue(str(hold))
     async with run_worker(server, "--lease", "300") as killed:
         await killed.wait_for_output("cancel hotel")
         killed.signal_tree(signal.SIGKILL)
     await asyncio.to_thread(hold.unlink)
-    await jobs.consumer.extend_many([(job.job_id, (await job.astatus()).attempts)], lease_ms=1)
-
-    async def has_reaped() -> bool:
-        await jobs.reap(max_attempts=20, max_crashes=3)
-        return bool((await jobs.counts(("active",)))["active"] == 0)
-
-    await eventually(has_reaped)
+    await expire_leases(tasks, job)
     async with run_worker(server) as successor:
         assert (await failure_of(job)).error.startswith("compensated: no visa")
     effects = [[line for line in each.out if line.startswith(("book", "cancel"))] for each in (killed, successor)]
@@ -158,3 +169,115 @@ async def test_kill_of_the_whole_tree_repeats_only_the_undo_in_progress(
         ["book flight", "book hotel", "book car", "cancel car", "cancel hotel"],
         ["cancel hotel", "cancel flight"],
     ]
+
+
+class TestTaskProcess:
+    async def test_death_costs_only_its_own_job(self, server: RealServer, tasks: ModuleType, hold: Path) -> None:
+        """The crashing task's `retry_on` and `backoff` apply to its exceptions, and not to its crashes."""
+        healthy = [await task.aenqueue(str(hold)) for task in (tasks.wait, tasks.wait_in_thread)]
+        async with run_worker(server) as worker:
+            await worker.wait_for_output("started", times=2)
+            poison = await tasks.crash_by_default.aenqueue("segfault")
+            once = await tasks.crash_by_default.options(max_attempts=1).aenqueue("exit")
+            assert "max_crashes" in (await failure_of(poison)).error
+            assert (await failure_of(once)).error.startswith("interrupted")
+            await asyncio.to_thread(hold.unlink)
+            assert [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in healthy] == [0, 0]
+        assert [starts(worker)[job.job_id] for job in (*healthy, poison, once)] == [1, 1, 3, 1]
+
+    async def test_kill_uses_no_attempt_unless_the_job_ran_alone(
+        self, server: RealServer, tasks: ModuleType, hold: Path
+    ) -> None:
+        healthy = await tasks.wait.options(max_attempts=2).aenqueue(str(hold))
+        async with run_worker(server) as worker:
+            os.kill(pid_in(await worker.wait_for_output("waiting in")), signal.SIGKILL)
+            await worker.wait_for_output("waiting in", times=2)
+            os.kill(children_of(worker.pid)[0], signal.SIGKILL)
+            await worker.wait_for_output("waiting in", times=3)
+            await asyncio.to_thread(hold.unlink)
+            assert await healthy.aresult(timeout=WAIT_TIMEOUT_S) == 0
+            too_large = await tasks.crash_by_default.aenqueue("kill")
+            assert "SIGKILL" in (await failure_of(too_large)).error
+            await worker.wait_for_job_log("has to run alone", too_large.job_id)
+        assert starts(worker)[too_large.job_id] == 3
+
+
+class TestSuspect:
+    @pytest.mark.parametrize(
+        ("name", "flags"),
+        [
+            ("wait", []),
+            pytest.param("wait", ["--processes=2"], marks=pytest.mark.extended),
+            pytest.param("wait_in_thread", [], marks=pytest.mark.extended),
+            pytest.param("wait_in_process", [], marks=pytest.mark.extended),
+        ],
+    )
+    async def test_survives_a_job_that_gets_the_whole_container_killed(
+        self, server: RealServer, tasks: ModuleType, hold: Path, name: str, flags: list[str]
+    ) -> None:
+        healthy = await getattr(tasks, name).aenqueue(str(hold))
+        await make_suspect(tasks, healthy)
+        async with run_worker(server, *flags) as worker:
+            await worker.wait_for_output(f"started {healthy.job_id}")
+            too_large = await tasks.never_fit.aenqueue()
+            with contextlib.suppress(TimeoutError):  # Time enough to start another process, which must not happen.
+                await asyncio.wait_for(worker.wait_for_output("out of memory"), 2.5)
+                worker.signal_tree(signal.SIGKILL)
+            await asyncio.to_thread(hold.unlink)
+            await worker.wait_for_output("out of memory")
+            await wait_for_counts(tasks.app.ajobs("default"), completed=1)
+            worker.signal_tree(signal.SIGKILL)
+        await expire_leases(tasks, too_large)
+        while (await too_large.astatus()).state != "dead":
+            async with run_worker(server, *flags) as worker:
+                await worker.wait_for_output("out of memory")
+                worker.signal_tree(signal.SIGKILL)
+            await expire_leases(tasks, too_large)
+        assert "crash limit" in (await failure_of(too_large)).error
+        await wait_for_counts(tasks.app.ajobs("default"), completed=1, dead=1)
+
+    async def test_is_cleared_by_one_run_without_a_crash(self, server: RealServer, tasks: ModuleType) -> None:
+        jobs = []
+        for ending in ("snooze", "retry", "sleep"):
+            jobs.append(await tasks.poll.options(priority=len(jobs)).aenqueue(ending))
+            await make_suspect(tasks, jobs[-1])
+        async with run_worker(server) as worker:
+            await wait_for_counts(tasks.app.ajobs("default"), completed=3)
+        for job in jobs:
+            assert starts(worker)[job.job_id] == 4
+            assert sum("has to run alone" in line and job.job_id in line for line in worker.log) == 1
+
+    async def test_is_cleared_by_a_release(self, server: RealServer, tasks: ModuleType, hold: Path) -> None:
+        job = await tasks.wait_in_process.aenqueue(str(hold))
+        await make_suspect(tasks, job)
+        async with run_worker(server, "--shutdown-timeout=0") as worker:
+            await worker.wait_for_output("started")
+            worker.signal(signal.SIGTERM)
+            await worker.exit_code()
+        await make_suspect(tasks, job)  # Otherwise the first of these would reach the crash limit.
+        await wait_for_counts(tasks.app.ajobs("default"), pending=1, dead=0)
+
+    async def test_runs_although_it_is_the_last_job_of_its_process(self, server: RealServer, tasks: ModuleType) -> None:
+        job = await tasks.wait.aenqueue("/nonexistent")
+        await make_suspect(tasks, job)
+        async with run_worker(server, "--max-jobs=1"):
+            await job.aresult(timeout=WAIT_TIMEOUT_S)
+
+
+class TestCheckpoint:
+    async def test_import_outlasts_the_loss_of_three_hosts(self, server: RealServer, tasks: ModuleType) -> None:
+        job = await tasks.import_pages.options(expires_in=3600).aenqueue("")  # Its first start is reported at once.
+        for page in (8, 16, 24):
+            async with run_worker(server) as worker:
+                await worker.wait_for_output(f"page {page}")
+                worker.signal_tree(signal.SIGKILL)
+            await expire_leases(tasks, job)
+        async with run_worker(server):
+            assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 24
+
+    async def test_import_outlasts_three_crashes_of_its_task_process(
+        self, server: RealServer, tasks: ModuleType
+    ) -> None:
+        job = await tasks.import_pages.aenqueue("segfault")
+        async with run_worker(server, "--max-crashes=2"):
+            assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 24
