@@ -121,6 +121,7 @@ class ProcessPool:
     Attributes:
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
         can_run_exclusive: Whether any task process can run the jobs of tasks that name no executor.
+        missing_tasks: The names of such tasks that the application of a task process lacks.
     """
 
     def __init__(
@@ -137,6 +138,7 @@ class ProcessPool:
         self.size = size
         self.has_short_jobs = False
         self.can_run_exclusive = True
+        self.missing_tasks: set[str] = set()
         self._app_target = app_target
         self._fork_server = fork_server
         self._setup_s = setup_s * max(1, size / available_cpus())
@@ -413,6 +415,10 @@ class ProcessPool:
             if isinstance(cause := rebuild_exception(result.error), InvalidTaskError):
                 raise cause
             raise EchoMQError(f"The import failed in a task process: {type(cause).__name__}: {cause!s:.500}") from cause
+        if result.is_missing and request.task_name not in self.missing_tasks:
+            self.missing_tasks.add(request.task_name)
+            message = "Task %s runs in the worker process, one job at a time, because task processes do not register it"
+            LOG.warning(message, request.task_name)
         process.loaded_tasks.add(request.task_name)
         warn_about_shared_files(file for file in result.rotating_files if file in find_rotating_files())
         return process

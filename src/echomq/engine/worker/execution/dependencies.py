@@ -8,7 +8,7 @@ There are three kinds:
 - `Depends(function)` gets the value of a *provider*, which is called for each attempt. A provider that is a generator
   resumes after the task, to clean up.
 
-The worker calls `enter_lifespans` when it starts, and then builds one `Injector` for each task.
+A worker process or a task process calls `enter_lifespans` when it starts, and then builds one `Injector` for each task.
 """
 
 import inspect
@@ -24,6 +24,7 @@ from contextlib import (
 )
 from typing import Any, Final
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import enter_in_thread
 from echomq._utils.introspection import get_signature
 from echomq.engine.tasks.context import Context, Dependency, DependencyOverrides
@@ -83,7 +84,10 @@ async def enter_lifespans(
     """Enter, in order, the lifespans that a worker for `queues` still lacks. Call `check` after each lifespan."""
     for lifespan in list(resources.skipped):
         if not lifespan.queues or any(queue in queues for queue in lifespan.queues):
+            started_at = SYSTEM_CLOCK.monotonic()
             value = await stack.enter_async_context(open_lifespan(lifespan.open, check))
+            if not lifespan.queues:
+                resources.shared_setup_s += SYSTEM_CLOCK.monotonic() - started_at
             check()
             resources.add(lifespan, value)
 

@@ -44,6 +44,8 @@ class TaskProcesses(Protocol):
     has_short_jobs: bool
     can_run_exclusive: bool
     """Whether any task process can run the jobs of tasks that name no executor. The listeners hear of a change."""
+    missing_tasks: set[str]
+    """The names of such tasks that only the worker process has."""
 
     def fetch_limit(self, unidentified: int, *, only_processes: bool) -> int:
         """Return how many jobs to claim. `unidentified` counts the claimed jobs that may yet need a process."""
