@@ -725,11 +725,11 @@ class EchoMQ:
         """Register setup and teardown code for workers.
 
         Lifespans are entered in registration order before a worker fetches jobs, and exited in reverse order after its
-        last job. Tasks look up the yielded value by type, with `ctx.get(Pool)` or `pool: Pool = Depends(Pool)`. That
-        type is the class of the value, or the class in the return annotation. Tasks with `executor="process"` cannot
-        use lifespans, because task processes do not enter them.
+        last job. Each task process enters them too, unless they have `queues`. Tasks look up the yielded value by type,
+        with `ctx.get(Pool)` or `pool: Pool = Depends(Pool)`. That type is the class of the value, or the class in the
+        return annotation. Tasks with `executor="process"` cannot use lifespans.
 
-        An `async def` runs on the worker's event loop. A `def` runs in a thread of its own, from its start to its end.
+        An `async def` runs on an event loop. A `def` runs in a thread of its own, from its start to its end.
 
         Example:
             ```py
@@ -746,9 +746,10 @@ class EchoMQ:
         Args:
             function: A generator function that yields once, or a callable that returns a context manager. Either may be
                 sync or async.
-            queues: Enter the lifespan only in workers that consume one of these queues. A task that depends on the
-                yielded value must declare one of them. The function needs a return annotation, such as
-                `Iterator[Model]` or `Iterator[None]`, which tells the other workers what it provides.
+            queues: Enter the lifespan only in worker processes that consume one of these queues, and run the jobs of
+                these queues there. A task that depends on the yielded value must declare one of them. The function
+                needs a return annotation, such as `Iterator[Model]` or `Iterator[None]`, which tells the other
+                processes what it provides.
             concurrency: The most jobs of `queues` that one worker process runs at a time. A batch counts as one job.
                 Requires `queues`. If two lifespans with this option have a queue in common, they must have the same
                 queues, and the lower number applies.
