@@ -27,7 +27,7 @@ def test_terminated_connections_cost_no_attempts(
     project.configure(DATABASES={"default": DATABASE | options})
     project.manage("migrate", "--run-syncdb")
 
-    with EchoMQ(valkey.url) as app, project.worker("--concurrency=4", "--processes=1"):
+    with EchoMQ(valkey.url) as app, project.worker("--concurrency=4"):
 
         def run(name: str) -> set[int]:
             task = app.task_by_name(f"demo.tasks.{name}")
@@ -50,13 +50,24 @@ def test_large_idle_pool_recovers_within_one_attempt(project: Project, postgres:
     project.environ |= postgres.environ
     project.configure(DATABASES={"default": DATABASE | {"OPTIONS": {"pool": {"min_size": 10}}}})
     project.manage("migrate", "--run-syncdb")
-    with EchoMQ(valkey.url) as app, project.worker():
+    with EchoMQ(valkey.url) as app, project.worker("--processes=1"):  # A task process has no large pool.
         write = app.task_by_name("demo.tasks.write")
         write.enqueue("a").result(100)
         wait_until(lambda: len(postgres.query(CLIENTS)) > 10)  # The relay has its own connection.
         postgres.terminate_connections()
         time.sleep(1)  # Pools are checked at most once per second.
         assert write.enqueue("b").result(100)[0] == 1
+
+
+def test_task_process_does_not_fill_its_pool(project: Project, postgres: Postgres, valkey: RealServer) -> None:
+    project.environ |= postgres.environ
+    project.configure(DATABASES={"default": DATABASE | {"OPTIONS": {"pool": {"min_size": 10}}}})
+    project.manage("migrate", "--run-syncdb")
+    with EchoMQ(valkey.url) as app, project.worker("--process-pool-size=1"):
+        for _ in range(20):
+            app.task_by_name("demo.tasks.write").enqueue("a").result(100)
+        # The pool adds a connection if the first job asks before one is open. The relay has its own connection.
+        assert len(postgres.query(CLIENTS)) <= 3
 
 
 def test_project_tests_pass(project: Project, postgres: Postgres) -> None:

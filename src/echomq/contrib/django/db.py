@@ -64,6 +64,7 @@ _OUTBOX_VENDORS: Final = ("postgresql", "mysql", "sqlite")
 # Its `connection` is set while this thread stores jobs in the outbox.
 _storing: Final = threading.local()
 
+_PSYCOPG_MIN_SIZE: Final = 4
 _POOL_CHECK_INTERVAL_S: Final = 1.0
 _pool_checked_at: Final[dict[str, float]] = {}
 
@@ -140,9 +141,14 @@ class DatabaseMiddleware(Middleware, TransactionSource):
 
     def on_process_start(self) -> None:
         """Check persistent and pooled connections before they are used, so that a dead one costs no attempt."""
+        from echomq.features.task_processes.ipc import IS_TASK_PROCESS  # noqa: PLC0415 - only workers need it
+
         if not is_under_test():
-            for database in connections.settings.values():
+            for alias, database in connections.settings.items():
                 database["CONN_HEALTH_CHECKS"] = True
+                has_pool = database["OPTIONS"].get("pool")
+                if has_pool and IS_TASK_PROCESS.is_set() and connections[alias].vendor == "postgresql":
+                    _shrink_pool(database["OPTIONS"])
 
     def on_process_stop(self) -> None:
         """Close this thread's connections."""
@@ -534,6 +540,13 @@ def _explain_broken_test(connection: BaseDatabaseWrapper) -> None:
             " `transaction.atomic()`, or use `TransactionTestCase` or `django_db(transaction=True)`."
         )
         vars(connection)["rollback_exc"] = error
+
+
+def _shrink_pool(options: dict[str, Any]) -> None:
+    """Have psycopg's pool open one connection in advance, because each task process has a pool and runs one job."""
+    pool = {} if options["pool"] is True else options["pool"]
+    min_size = pool.get("min_size", _PSYCOPG_MIN_SIZE)
+    options["pool"] = {**pool, "min_size": min(min_size, 1), "max_size": pool.get("max_size") or min_size}
 
 
 def _check_pools() -> None:
