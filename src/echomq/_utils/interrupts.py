@@ -97,6 +97,8 @@ class Interrupt:
         on_raise: Called just before the exception is raised.
         package: The top-level package of the task, which is not a library even if it is installed.
         is_committing: Returns whether a coroutine of the task is in a commit, which the thread's stack does not show.
+        spares_cleanup: Whether even a signal handler's request waits for an `except` clause, a `finally` block or the
+            exit of a `with` block in the application's code.
     """
 
     _tracer: FrameTracer  # Set on entry.
@@ -107,7 +109,9 @@ class Interrupt:
         on_raise: Callable[[], object] = _do_nothing,
         package: str = "",
         is_committing: Callable[[], object] = _do_nothing,
+        spares_cleanup: bool = False,  # noqa: FBT001, FBT002 - keywords are slower, and each job creates an instance
     ) -> None:
+        self._spares_cleanup = spares_cleanup
         self.deadline = deadline
         self.has_raised = False
         self._on_raise = on_raise
@@ -156,7 +160,7 @@ class Interrupt:
             self._error = error
             self._finder = SafePointFinder(self._package, max_wait_s) if can_read_bytecode() else None
             self._state = _State.DUE
-            if self._is_allowed and self._thread_id == threading.get_ident():
+            if self._is_allowed and self._thread_id == threading.get_ident() and not self._is_in_spared_cleanup():
                 self.raise_if_due()
             self._note_position(error)
             self._sample()
@@ -190,6 +194,12 @@ class Interrupt:
             stack = _inside_job(stack_from(inspect.currentframe()))
             if not any(map(_is_protected, stack)):
                 self._raise(stack)
+
+    def _is_in_spared_cleanup(self) -> bool:
+        if not (self._spares_cleanup and can_read_bytecode()):
+            return False
+        stack = _inside_job(stack_of(self._thread_id))
+        return any(is_application(each, self._package) and site_of(each).region is not Region.BODY for each in stack)
 
     def _raise(self, stack: Sequence[FrameType]) -> NoReturn:
         __tracebackhide__ = True
@@ -345,9 +355,14 @@ def wait_for_commits(timeout_s: float) -> bool:
     deadline = SYSTEM_CLOCK.monotonic() + timeout_s
     while SYSTEM_CLOCK.monotonic() < deadline:
         SYSTEM_CLOCK.sleep(_MIN_POLL_INTERVAL_S)
-        if not any(_is_committing(thread.ident or 0) for thread in threading.enumerate()):
+        if not is_any_thread_committing():
             return True
     return False
+
+
+def is_any_thread_committing() -> bool:
+    """Return whether a thread of this process is in a commit that `protect_commits` has named."""
+    return any(_is_committing(thread.ident or 0) for thread in threading.enumerate())
 
 
 def block_if_exiting() -> None:

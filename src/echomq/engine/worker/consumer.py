@@ -444,28 +444,29 @@ class QueueConsumer:
             await wait_for_any(wait(), self._immediate.wait(), timeout_s=timeout_s)
 
     async def _wait_for_interrupted_jobs(self) -> None:
-        """Give the handlers `cancel_timeout` to exit. Then kill task processes, and interrupt the other threads."""
+        """Give the handlers `cancel_timeout` to exit. Then interrupt the cooperative ones, and kill task processes."""
         executor, loop = self.executor, asyncio.get_running_loop()
         deadline_s = loop.time() + self._options.cancel_timeout_ms / 1000
         await self._wait_unless_immediate(
             partial(executor.wait_idle, ignore_stuck=True), self._options.cancel_timeout_ms
         )
         # In an immediate shutdown, the call above returns at once. Handlers that could be interrupted, which are async
-        # or `interruptible`, still get `cancel_timeout` to exit. Other threads do not.
+        # or `interruptible`, still get `cancel_timeout` to exit. Cooperative handlers do not.
         running = executor.running.keys() - executor.stuck
         if tasks := {job.asyncio_task for job in running if job.asyncio_task is not None}:
             await asyncio.wait(tasks, timeout=max(0.0, deadline_s - loop.time()))
-        if any(job.process is not None for job in executor.running):
+        if executor.has_interrupted_processes():
             await wait_for_any(executor.wait_for_processes(), timeout_s=max(0.0, deadline_s - loop.time()))
         if any(job.is_interruptible for job in executor.running):
             await wait_for_any(executor.wait_idle(ignore_stuck=True), timeout_s=max(0.0, deadline_s - loop.time()))
-        executor.kill_processes()
+        await executor.kill_processes(spares_cooperative=True)
         if executor.running:
             remaining_s = max(0.0, deadline_s - loop.time())
             await wait_for_any(executor.wait_idle(), timeout_s=min(remaining_s, _THREAD_EXIT_TIMEOUT_S))
         # This comes last, so that a task which checks `ctx.cancelled` can choose the place at which it stops.
         if executor.interrupt_before_exit(_THREAD_CLEANUP_S):
             await wait_for_any(executor.wait_idle(), timeout_s=_THREAD_CLEANUP_S)
+        await executor.kill_processes()
 
     async def _retry_last_acks(self, deadline_ms: int | None) -> None:
         """Keep sending the last acks for the rest of `shutdown_timeout`, but at most for the length of a lease.

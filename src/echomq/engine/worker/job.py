@@ -97,6 +97,17 @@ class JobProcess(Protocol):
     def interrupt(self, reason: StopReason) -> None:
         """Raise the exception for a reason to stop in the task. Only the first call has an effect."""
 
+    def notify(self, job: "ActiveJob") -> None:
+        """Let the task see the stop reason of its job, or of a job in its batch, without interrupting the task."""
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether a durable step is running."""
+
+    @property
+    def is_committing(self) -> bool:
+        """Whether the task has been interrupted, and is in a database commit."""
+
 
 class Attachment:
     """Base class through which a feature, such as rate limits, takes part in one attempt. Every method is optional.
@@ -270,6 +281,8 @@ class ActiveJob(AttemptState):
     """Raises an exception in that thread. Set if a timeout, a stop or the exit of the process may need that."""
     process: JobProcess | None = None
     """Set while the job waits for a task process, and then, with `has_started`, while the handler runs there."""
+    read_stop: "Callable[[ActiveJob], None] | None" = None
+    """In a task process, records the stop reason that the worker has passed to `JobProcess.notify`, if there is one."""
     is_spared: bool = False
     """Whether the handler may keep running after a stop, because it resists cancellation or may outlive its lease."""
     is_disarmed: bool = False
@@ -437,6 +450,16 @@ class ActiveJob(AttemptState):
         return self.request is not None and self.request.definition.kind == "process"
 
     @property
+    def is_cooperative(self) -> bool:
+        """Whether the running handler chooses where it stops. Only a timeout or the end of a shutdown interrupts it.
+
+        That is true of a sync handler, unless its task is `interruptible` or asks for the task process that runs it.
+        """
+        if self.is_interruptible or self.asyncio_task is not None:
+            return False
+        return not (self.uses_task_process and self.is_process_task)
+
+    @property
     def is_decoding(self) -> bool:
         """Whether the event loop is decoding the payload, which it may do outside of any asyncio task."""
         return bool(self.thread_id) and not self.has_started
@@ -499,6 +522,8 @@ class ActiveJob(AttemptState):
     @property
     def resists_cancellation(self) -> bool:
         """Whether an attachment makes a cancellation wait."""
+        if self.process is not None and not self.is_process_task:
+            return self.process.is_in_step
         return any(each.resists_cancellation() for each in self.attachments)
 
     async def before_ack(self) -> bool:
@@ -566,7 +591,8 @@ class ActiveJob(AttemptState):
         assert self.started_at is not None
         module = "" if self.request is None else getattr(self.request.definition.function, "__module__", None) or ""
         deadline = self.started_at + (self.timeout or math.inf)
-        self.interrupt = Interrupt(deadline, self.observe_abort, module.partition(".")[0], lambda: self.open_commits)
+        package, spares_cleanup = module.partition(".")[0], not self.is_process_task
+        self.interrupt = Interrupt(deadline, self.observe_abort, package, lambda: self.open_commits, spares_cleanup)
         return self.interrupt
 
     def interrupt_thread(self, reason: StopReason, grace_s: float | None = None) -> None:
@@ -585,6 +611,8 @@ class ActiveJob(AttemptState):
     @property
     def effective_stop(self) -> StopReason | None:
         """The worker's reason to stop the handler, or else the shutdown if the handler has seen that."""
+        if (read_stop := (self.batch or self).read_stop) is not None:
+            read_stop(self)
         return self.stop_reason or (SHUTDOWN if self.has_seen_shutdown else None)
 
     @property
@@ -619,6 +647,8 @@ class ActiveJob(AttemptState):
 
     def observe_abort(self) -> str | None:
         """Return why the worker has stopped the handler, if it has, and record that the handler has seen it."""
+        if (read_stop := (self.batch or self).read_stop) is not None:
+            read_stop(self)
         if self.stop_reason is None and self.lease.lost_reason is None:
             return None
         self.has_seen_stop = True

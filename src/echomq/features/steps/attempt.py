@@ -8,6 +8,7 @@ runners of an attempt share one `Replay`, which is their state in memory.
 of output therefore has an *owner*: the running step, the current item of `ctx.iterate`, or else the task.
 """
 
+import asyncio
 import logging
 import threading
 from abc import ABC, abstractmethod
@@ -24,6 +25,7 @@ from echomq.engine.worker.attempt.outcome import (
     DeferAction,
     EndAttempt,
 )
+from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import ActiveBatch, ActiveJob, QueueResources
 from echomq.engine.worker.log import hide_for_storage
 from echomq.errors import EchoMQError
@@ -88,7 +90,7 @@ class _StepState(RecordedSteps):
     def resists_cancellation(self) -> bool:
         """Return whether a cancellation has to wait for a running step.
 
-        The worker process cannot see whether a task process is in a step. It assumes so once the job has used steps.
+        With `executor="process"`, the worker process assumes that a step is running once the job has used steps.
         """
         return self.records is not None if self.replay is None else bool(self.replay.branches.running)
 
@@ -136,7 +138,7 @@ class StepBackend(ABC):
         return async_steps.AsyncStepRunner(self._replay(job), request, children, lambda: self.is_draining)
 
     def checkpoint(self, job: ActiveJob, data: bytes) -> None:
-        """Replace the checkpoint. A lost lease only shows in `Context.cancelled`."""
+        """Replace the checkpoint, and stop a cancelled job there. A lost lease only shows in `Context.cancelled`."""
         record, owner = self._begin_checkpoint(job, data)
         self.request_journal(job, record)
         self._end_checkpoint(job, record, owner)
@@ -162,6 +164,11 @@ class StepBackend(ABC):
     def _end_checkpoint(self, job: ActiveJob, record: NewRecord, owner: str) -> None:
         job.checkpoint_data, job.has_saved_checkpoint = record.value, True
         self._change_output(job, OutputChange("keep", owner))
+        # A handler that has seen the stop is saving its work. A running step finishes, and so do the other jobs of a
+        # batch. A handler that is not cooperative gets its exception from the worker.
+        may_stop = job.is_cooperative and job.is_leased and job.batch is None and not job.resists_cancellation
+        if may_stop and job.stop_event is Event.CANCEL and not job.has_seen_stop:
+            raise asyncio.CancelledError(job.observe_abort())
 
     def conclude(self, job: ActiveJob, error: BaseException) -> BaseException:
         """Return the exception that decides the outcome of an attempt whose handler has raised `error`."""
@@ -213,7 +220,11 @@ class StepBackend(ABC):
                 )
                 if job.token == 1 and not self._always_loads_journal:
                     state.replay.journal = Journal()  # A first attempt has no stored steps.
+                self._on_new_replay(state.replay)
             return state.replay
+
+    def _on_new_replay(self, replay: Replay) -> None:  # noqa: B027 - optional
+        """Adjust the state of an attempt's steps before the first one runs."""
 
     def _chunk(self, job: ActiveJob, type_name: str, value: object) -> OutputChange:
         if type_name == LOG:

@@ -10,12 +10,14 @@ from contextvars import copy_context
 from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.interrupts import is_any_thread_committing
 from echomq._utils.remote_errors import ExceptionInfo, capture_exception
 from echomq._utils.signals import CONTROL_SIGNALS
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.retry import Backoff, unwrap_step_error
 from echomq.engine.worker.attempt.outcome import ReleaseAction, action_for_error
 from echomq.engine.worker.attempt.state import Event, StopReason
+from echomq.engine.worker.execution.ambient import copy_decimal_context
 from echomq.engine.worker.execution.programs import has_zombie, reaped_usage
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.sentry import enter_scope
@@ -41,6 +43,8 @@ if sys.platform != "win32":
 
     _CPU_TIMERS: Final = {signal.SIGVTALRM: signal.ITIMER_VIRTUAL, signal.SIGPROF: signal.ITIMER_PROF}
     _RESTORED_SIGNALS: Final = (*_CPU_TIMERS, INTERRUPT_SIGNAL, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
+
+_COMMIT_POLL_S: Final = 0.005
 
 # `signal.getsignal` tries to convert each handler to an enum, which is too slow to do for every job.
 _get_signal_handler: Final[Any] = getattr(sys.modules.get("_signal"), "getsignal", signal.getsignal)
@@ -103,10 +107,13 @@ def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, 
         earlier=request.earlier,
         max_attempts=request.max_attempts,
         checkpoint_data=request.checkpoint,
+        uses_task_process=True,
+        read_stop=channel.read_stop,
         thread_id=threading.get_ident(),
         started_at=SYSTEM_CLOCK.monotonic(),
     )
     CURRENT_JOB.set(job)
+    copy_decimal_context()
     enter_scope(job)  # Decoding can run the application's validators.
     job.set_request(resolver.decode(job.payload))
     enter_scope(job)  # The task's name and all of its secrets are known now.
@@ -151,7 +158,16 @@ def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, 
 def _receive_interrupt(job: ActiveJob, flags: mmap.mmap) -> None:
     if flags[SharedFlag.IS_INTERRUPTED]:
         event, _, message = read_shared(flags, SHARED_STOP_REASON).partition(" ")
+        with contextlib.suppress(RuntimeError):  # No thread is available.
+            threading.Thread(target=_report_commits, args=(job, flags), name="echomq-commits", daemon=True).start()
         job.stop_without_executor(StopReason(Event(event), message))
+
+
+def _report_commits(job: ActiveJob, flags: mmap.mmap) -> None:
+    """Keep showing the worker whether a kill would separate a commit from its jobs. The process runs no further job."""
+    while True:
+        flags[SharedFlag.IS_COMMITTING] = bool(job.open_commits) or is_any_thread_committing()
+        SYSTEM_CLOCK.sleep(_COMMIT_POLL_S)
 
 
 class _SignalStateGuard:

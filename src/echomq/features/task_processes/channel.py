@@ -4,6 +4,7 @@ import mmap
 import os
 import socket
 import threading
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -19,6 +20,7 @@ from echomq.features.task_processes.ipc import (
     UpdateReply,
     UpdateRequest,
     WaitReport,
+    read_notice,
 )
 from echomq.features.task_processes.subprocesses import (
     kill_own_group,
@@ -32,6 +34,7 @@ class WorkerChannel:
 
     def __init__(self, sock: socket.socket, flags: mmap.mmap) -> None:
         self.flags = flags
+        self.read_stop = partial(read_notice, flags)
         self._socket = sock
         self._frames = FrameBuffer()
         self._pid = os.getpid()

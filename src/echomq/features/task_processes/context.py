@@ -4,6 +4,7 @@
 """
 
 import mmap
+import threading
 from collections.abc import Callable
 
 from echomq.engine.tasks.lifespans import LifespanResources
@@ -13,12 +14,31 @@ from echomq.engine.worker.job import ActiveJob
 from echomq.errors import EchoMQError
 from echomq.features.output.writer import OutputChange
 from echomq.features.steps.attempt import StepBackend
-from echomq.features.steps.replay import JournalReply
+from echomq.features.steps.replay import JournalReply, Replay
 from echomq.features.task_processes.ipc import SharedFlag, UpdateReply, UpdateRequest
 from echomq.features.workflows.handle import WorkflowBackend
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord
 from echomq.protocol.validation import MAX_PROGRESS_BYTES
+
+
+class _RunningSteps(set[str]):
+    """The names of the running steps. Shows the worker whether there are any, since a cancellation waits for them."""
+
+    def __init__(self, flags: mmap.mmap) -> None:
+        super().__init__()
+        self._flags = flags
+        self._lock = threading.Lock()
+
+    def add(self, name: str) -> None:
+        with self._lock:
+            super().add(name)
+            self._flags[SharedFlag.IS_IN_STEP] = True
+
+    def discard(self, name: object) -> None:
+        with self._lock:
+            super().discard(name)
+            self._flags[SharedFlag.IS_IN_STEP] = bool(self)
 
 
 class IpcContextBackend(StepBackend):
@@ -92,6 +112,9 @@ class IpcContextBackend(StepBackend):
     async def arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
         """Store a record, or load the journal if given None."""
         return self.request_journal(job, record)
+
+    def _on_new_replay(self, replay: Replay) -> None:
+        replay.branches.running = _RunningSteps(self._flags)
 
     def _exchange(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
         reply = self._send(request)

@@ -30,8 +30,8 @@ import msgspec
 from echomq._utils.remote_errors import ExceptionInfo
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction, RetryDefaults
-from echomq.engine.worker.attempt.state import Event
-from echomq.engine.worker.job import EarlierAttempts
+from echomq.engine.worker.attempt.state import Event, StopReason
+from echomq.engine.worker.job import ActiveBatch, ActiveJob, EarlierAttempts
 from echomq.errors import InvalidTaskError
 from echomq.features.output.writer import OutputChange
 from echomq.features.steps.replay import JournalReply
@@ -178,6 +178,10 @@ class SharedFlag(IntEnum):
     """Set by the worker when it begins to shut down."""
     IS_ASKED_TO_STOP = 4
     """Set as well, unless the worker is only recycling its own process."""
+    IS_IN_STEP = 5
+    """Set by the process while a durable step runs."""
+    IS_COMMITTING = 6
+    """Set by the process while its interrupted task is in a database commit."""
 
 
 SHARED_STOP_REASON: Final = slice(len(SharedFlag), 2048)
@@ -186,8 +190,13 @@ SHARED_STOP_REASON: Final = slice(len(SharedFlag), 2048)
 SHARED_STACK: Final = slice(SHARED_STOP_REASON.stop, 10_240)
 """The next part: the running job's id, a newline and its stack."""
 
-SHARED_CRASH_DUMP: Final = slice(SHARED_STACK.stop, SHARED_STACK.stop + MAX_DUMP_BYTES)
+SHARED_NOTICES: Final = slice(SHARED_STACK.stop, 1 << 20)
+"""The next part: the stop reasons that raise no exception (`append_notice`). Only the pages in use take memory."""
+
+SHARED_CRASH_DUMP: Final = slice(SHARED_NOTICES.stop, SHARED_NOTICES.stop + MAX_DUMP_BYTES)
 """The rest of that memory: the stack at a fatal signal, which the process writes through the underlying file."""
+
+_MAX_NOTICE_LENGTH: Final = 2_000
 
 
 def write_shared(memory: mmap.mmap, part: slice, text: str) -> None:
@@ -214,3 +223,39 @@ def find_task(module: ModuleType, qualname: str, name: str) -> Task[..., object]
     raise InvalidTaskError(
         name, f"a process task must be defined at module level, but it was not found in {module.__name__}"
     )
+
+
+def append_notice(memory: mmap.mmap, job: ActiveJob) -> None:
+    """Add a line with a job's stop reason to `SHARED_NOTICES`, unless that is full.
+
+    A signal could make a native call of the task fail, so the task process reads the notices whenever its task asks
+    whether it should stop. Lines are only appended to zeroed memory, so the reader needs no lock.
+    """
+    assert job.stop_reason is not None
+    event, message = job.stop_reason
+    line = _notice_key(job) + msgspec.json.encode((event, message[:_MAX_NOTICE_LENGTH])) + b"\n"
+    start = memory.find(b"\0", SHARED_NOTICES.start)
+    if start + len(line) < SHARED_NOTICES.stop:
+        memory[start : start + len(line)] = line
+
+
+def read_notice(memory: mmap.mmap, job: ActiveJob) -> None:
+    """Record the latest stop reason that `append_notice` has stored for a job."""
+    if not memory[SHARED_NOTICES.start]:
+        return
+    key, lines = _notice_key(job), memory[SHARED_NOTICES.start : memory.find(b"\0", SHARED_NOTICES.start)]
+    _, is_found, rest = lines.rpartition(key)
+    line, is_complete, _ = rest.partition(b"\n")
+    if is_found and is_complete:
+        job.record_stop(*msgspec.json.decode(line, type=StopReason))
+
+
+def clear_notices(memory: mmap.mmap) -> None:
+    """Remove the notices of the previous attempt."""
+    if memory[SHARED_NOTICES.start]:
+        end = memory.find(b"\0", SHARED_NOTICES.start)
+        memory[SHARED_NOTICES.start : end] = bytes(end - SHARED_NOTICES.start)
+
+
+def _notice_key(job: ActiveJob) -> bytes:
+    return b"\nbatch " if type(job) is ActiveBatch else b"\n%s " % job.job_id.encode()

@@ -11,6 +11,7 @@ sends `INTERRUPT_SIGNAL`.
 When the worker dies, the process kills its own process group, so programs started by a task do not outlive the worker.
 """
 
+import contextlib
 import importlib
 import importlib.util
 import mmap
@@ -101,11 +102,17 @@ def main(
         tasks = TaskCache(ModuleLoader(main_file, main_package, app_target))
         # The usual size of the process, against which `_trim_if_grown` measures growth.
         normal_bytes = 0
+        folder = _WorkingDirectory()
         while (request := channel.receive_request()) is not None:
             cpu_before = _read_cpu_time()
             result = _load(request, tasks) if isinstance(request, LoadRequest) else run_attempt(request, channel, tasks)
             if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
                 os._exit(0)
+            # A task may change the working directory, and even delete it. An import or a lifespan changes it for good.
+            if isinstance(request, LoadRequest):
+                folder.remember()
+            else:
+                folder.restore()
             result.cpu_time = cpu_time = _read_cpu_time() - cpu_before
             if isinstance(request, LoadRequest):
                 normal_bytes = allocated_bytes()
@@ -120,6 +127,26 @@ def main(
             # Free the payload and the result now, because the wait for the next job may be long.
             del request, result
         tasks.close()
+
+
+class _WorkingDirectory:
+    """The folder in which each attempt starts. A descriptor stays with that folder even if a deployment renames it."""
+
+    def __init__(self) -> None:
+        self._fd: int | None = None
+
+    def remember(self) -> None:
+        with contextlib.suppress(OSError):
+            previous, self._fd = self._fd, os.open(".", getattr(os, "O_PATH", os.O_RDONLY))
+            if previous is not None:
+                os.close(previous)
+
+    def restore(self) -> None:
+        try:
+            if self._fd is not None:
+                os.fchdir(self._fd)
+        except OSError:  # A task has closed the descriptor.
+            pass
 
 
 def _report_stack(flags: mmap.mmap) -> None:

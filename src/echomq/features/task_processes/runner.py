@@ -24,8 +24,10 @@ from echomq.features.task_processes.ipc import (
     LoadRequest,
     RunRequest,
     RunResult,
+    SharedFlag,
     UpdateReply,
     UpdateRequest,
+    append_notice,
 )
 from echomq.features.task_processes.process_pool import ProcessPool
 from echomq.features.task_processes.task_process import TaskProcess
@@ -109,6 +111,21 @@ class ProcessAttempt:
         """Raise the exception for a reason to stop in the running task."""
         if self._process is not None:
             self._process.interrupt(reason)
+
+    def notify(self, job: ActiveJob) -> None:
+        """Let the running task see a job's stop reason."""
+        if self._process is not None:
+            append_notice(self._process.flags, job)
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether a durable step is running."""
+        return self._is_sent and self._process is not None and bool(self._process.flags[SharedFlag.IS_IN_STEP])
+
+    @property
+    def is_committing(self) -> bool:
+        """Whether the task has been interrupted, and is in a database commit."""
+        return self._process is not None and bool(self._process.flags[SharedFlag.IS_COMMITTING])
 
     def abort(self, error: BaseException) -> None:
         """End the attempt with `error`, and kill its process if that has been sent the job."""

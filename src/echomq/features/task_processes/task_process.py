@@ -40,6 +40,7 @@ from echomq.features.task_processes.ipc import (
     UpdateReply,
     UpdateRequest,
     WaitReport,
+    clear_notices,
     read_shared,
     write_shared,
 )
@@ -208,7 +209,8 @@ class TaskProcess(asyncio.Protocol):
     def send(self, request: LoadRequest | RunRequest, receiver: Receiver) -> None:
         """Send a request, whose answers go to `receiver`. Raises `ValueError` if the request is too large."""
         self._run_id += 1
-        self.flags[SharedFlag.HAS_READ_REQUEST] = False
+        self.flags[SharedFlag.HAS_READ_REQUEST] = self.flags[SharedFlag.IS_IN_STEP] = False
+        clear_notices(self.flags)
         self._write(msgspec.structs.replace(request, run_id=self._run_id))
         self._receiver, self.sent_at = receiver, SYSTEM_CLOCK.monotonic()
         if self._error is not None:

@@ -148,9 +148,15 @@ class ActionChooser:
     def for_stuck(self, job: ActiveJob, action: AckAction) -> AckAction:
         """Return the action for a handler that has exited too long after it was told to stop.
 
-        Its own `action` is discarded. The exception is a job that has postponed itself, and has saved its progress so
-        that a later attempt can continue.
+        Its own `action` is discarded, with two exceptions. A cancelled job that has returned without noticing the
+        cancellation is complete. A job may also have postponed itself, and saved its progress for a later attempt.
         """
+        if (
+            type(action) is Completion
+            and job.stopped_by is Event.CANCEL
+            and not (job.has_timed_out or job.has_seen_stop)
+        ):
+            return action
         is_postponed = type(action) is DeferAction or (type(action) is RetryAction and action.wait is not None)
         is_resumable = job.has_saved_checkpoint or any(each.is_resumable() for each in job.attachments)
         return action if is_postponed and is_resumable else self.for_stop(job)

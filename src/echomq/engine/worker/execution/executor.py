@@ -12,10 +12,10 @@ task if its preparation has to wait, because a thread or a task process reports 
 
 A timeout, a cancellation, a lost lease, a shutdown and recycling are all *stops*, and go through `Executor.stop`. That
 method records the reason and interrupts the handler with `CancelledError`. The timeout of a sync handler raises
-`JobTimeoutError` instead (`_utils/interrupts.py`). A thread only gets `CancelledError` if its task is `interruptible`,
-or if its process is about to exit. A handler obeys a stop by raising `CancelledError`, or by returning after it has
-seen the stop. A task process that does not exit in time is killed. A thread or coroutine cannot be killed, and becomes
-*stuck*.
+`JobTimeoutError` instead (`_utils/interrupts.py`). Most sync handlers are *cooperative*: they are told of the other
+stops, and only interrupted at the end of a shutdown. A handler obeys a stop by raising `CancelledError`, or by
+returning after it has seen the stop. An interrupted task process that does not exit in time is killed. A thread or
+coroutine cannot be killed, and becomes *stuck*.
 
 When the handler exits, `ActionChooser` chooses the action from how the handler ended and from the stop reason with the
 highest precedence, by the table in `actions.py`. If that involves the application's *callbacks*, such as a retry
@@ -50,6 +50,7 @@ from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.worker.attempt.outcome import AckAction, EndAttempt, ReleaseAction, describe_timeout
 from echomq.engine.worker.attempt.state import Effect, Event, Phase, StopReason
 from echomq.engine.worker.execution.actions import ActionChooser, failure_has_callbacks
+from echomq.engine.worker.execution.ambient import copy_decimal_context
 from echomq.engine.worker.execution.callbacks import error_has_callbacks
 from echomq.engine.worker.execution.features import AttemptFeatures, ProcessEvents, WorkerResources
 from echomq.engine.worker.execution.hooks import CallbackRunner, EncodedResult, OutcomeHooks
@@ -78,6 +79,7 @@ _JOBS_PER_EXTRA_CLAIM: Final = 10  # See `process_fetch_limit`.
 _LATE_REPORT_INTERVAL_S: Final = 2.0
 _CANCEL_RECHECK_MS: Final = 1_000
 _COMMIT_RECHECK_S: Final = 0.002
+_MAX_COMMIT_WAIT_S: Final = 1.0
 _MAX_LOCALS_WAIT_S: Final = 1.0
 _LOCALS_RECHECK_S: Final = 0.005
 _ASSUME_BUSY_S: Final = 0.0002
@@ -211,6 +213,8 @@ class Executor:
             self._apply(member, event, message)
         if (reason := job.stop_reason) is None or reason.event is not Event.CANCEL or event is Event.CANCEL:
             return
+        if job.is_cooperative:
+            return
         # The job was already cancelled, and now has a second reason to stop. A cancellation waits for a running step,
         # but a timeout or a shutdown does not.
         if event is Event.RELEASE and job.is_spared:
@@ -275,25 +279,39 @@ class Executor:
             await self._may_be_idle.wait()
 
     def interrupt_before_exit(self, grace_s: float) -> bool:
-        """Interrupt the threads that the process's exit would kill, so that they clean up. Return whether any exist."""
-        has_threads = False
-        for job in self.running if self._resources.ends_process else ():
-            # An `interruptible` thread and one that has timed out have already had their time.
-            if job.thread_id and job.interrupt and job.stop_reason and not (job.is_interruptible or job.has_timed_out):
+        """Interrupt the cooperative handlers that the exit would kill, so that they clean up. Return if any do."""
+        has_handlers = False
+        for job in self.running:
+            # Any other handler, and one that has timed out, has already had its time.
+            if job.stop_reason is None or job.has_timed_out or not job.is_cooperative:
+                continue
+            if job.process is not None:
+                job.has_seen_stop = has_handlers = True
+                job.process.interrupt(job.stop_reason)
+            elif job.thread_id and job.interrupt and self._resources.ends_process:
                 job.interrupt_thread(job.stop_reason, grace_s)
-                has_threads = True
-        return has_threads
+                has_handlers = True
+        return has_handlers
+
+    def has_interrupted_processes(self) -> bool:
+        """Return whether a task process is running a job that is not cooperative."""
+        return any(job.process is not None and not job.is_cooperative for job in self.running)
 
     async def wait_for_processes(self) -> None:
-        """Wait until the stopped jobs have left their task processes."""
-        while any(job.process is not None for job in self.running):
+        """Wait until `has_interrupted_processes` is false."""
+        while self.has_interrupted_processes():
             self._may_be_idle.clear()
             await self._may_be_idle.wait()
 
-    def kill_processes(self) -> None:
-        """Kill the task processes that are still running a job."""
-        for job in list(self.running):
+    async def kill_processes(self, *, spares_cooperative: bool = False) -> None:
+        """Kill the task processes that are still running a job. That can take until the end of a database commit."""
+        started = [job for job in self.running if job.process is not None and job.has_started]
+        jobs = [job for job in started if not (spares_cooperative and job.is_cooperative)]
+        for job in jobs:
             self._kill_process(job)
+        while any(job.process is not None for job in jobs):
+            self._may_be_idle.clear()
+            await self._may_be_idle.wait()
 
     def close(self) -> None:
         """Cancel timers and requests, and forget the handlers that are still running."""
@@ -339,6 +357,7 @@ class Executor:
         A batch, whose jobs have already been decoded, is always prepared in its task.
         """
         CURRENT_JOB.set(job)
+        copy_decimal_context()
         try:
             invoker = self.preparer.try_prepare(job) if may_decode and job.request is None else None
             if invoker and job.uses_task_process:
@@ -772,15 +791,18 @@ class Executor:
             self._hard_timeouts.add(job, self._grace_ms(job))
             reason = StopReason(Event.TIME_OUT, describe_timeout(timeout_ms))
             self.stop(job, *reason)
-            # A timeout always interrupts the handler. `stop` has not done so for a thread that is not `interruptible`,
-            # or for a handler that an earlier stop of higher precedence has spared.
-            if job.interrupt is not None or job.is_spared:
+            # A timeout always interrupts the handler. `stop` has not done so for a cooperative handler, or for a
+            # handler that an earlier stop of higher precedence has spared.
+            if job.interrupt is not None or job.is_spared or (job.process is not None and job.is_cooperative):
                 self._interrupt_handler(job, reason)
 
     def _handle_cancel_timeout(self, job: ActiveJob, _timeout_ms: int) -> None:
         """Treat a cancelled handler as too slow. If it may run on or has exited, check again later instead."""
         if job in self.running and (job.resists_cancellation or job.is_disarmed):
             self._cancel_timeouts.add(job, _CANCEL_RECHECK_MS)
+        elif job in self.running and job.is_cooperative:  # Most sync tasks never check, so this is no cause for alarm.
+            message = "Job was cancelled, and runs on until it stops itself. To interrupt it, set interruptible=True"
+            log_job_event(logging.INFO, "cancelling", job, message)
         else:
             self._apply(job, Event.CANCEL_TIMEOUT)
 
@@ -792,8 +814,8 @@ class Executor:
     def _grace_ms(self, job: ActiveJob) -> int:
         """Return the time between a job's timeout and its hard timeout."""
         grace_ms = None if job.request is None else job.request.grace_ms
-        # Only a process can be killed without any grace. A thread or coroutine needs time to unwind.
-        if grace_ms == 0 and not job.uses_task_process:
+        # Only `executor="process"` asks to be killed without any grace. Any other handler gets time to unwind.
+        if grace_ms == 0 and not job.is_process_task:
             grace_ms = None
         return self._cancel_timeout_ms(job) if grace_ms is None else grace_ms
 
@@ -804,14 +826,17 @@ class Executor:
         event, message = job.stop_reason
         outlives_lease = job.request is not None and job.request.definition.outlives_lease
         outlives_loss = event is Event.LOSE_LEASE and job.has_started and outlives_lease
+        process = (job.batch or job).process
+        if process is not None and job.has_started and event is not Event.TIME_OUT and not job.is_process_task:
+            process.notify(job)
         if (batch := job.batch) is not None:
             # Interrupt the batch only once all of its jobs have been stopped. A lost lease counts as a release for the
             # batch, which has no lease of its own, and whose other jobs are still acknowledged when it exits.
             event = Event.RELEASE if event is Event.LOSE_LEASE else event
             if event is not batch.stopped_by and all(member.stop_reason for member in reversed(batch.jobs)):
                 self._apply(batch, event, message)
-        elif job.asyncio_task is None and not (job.has_started and (job.is_interruptible or job.process is not None)):
-            return  # It has not started, or its thread is not `interruptible`. A timeout or the exit interrupts it.
+        elif job.is_cooperative or (job.asyncio_task is None and (job.is_disarmed or not job.has_started)):
+            return  # A cooperative handler is left to a timeout or the end of a shutdown. The others are not running.
         elif outlives_loss or (event is Event.CANCEL and job.resists_cancellation):
             job.is_spared = True
         else:
@@ -844,10 +869,12 @@ class Executor:
             job.has_seen_stop = True
             job.asyncio_task.cancel(job.stop_message)
 
-    @staticmethod
-    def _kill_process(job: ActiveJob) -> None:
-        """Kill the job's task process, if it still has one. The job then exits."""
-        if job.process is not None and job.has_started:
+    def _kill_process(self, job: ActiveJob, latest: float | None = None) -> None:
+        """Kill the job's task process, if it still has one. The job then exits. A database commit gets a moment."""
+        latest = latest or self._loop.time() + _MAX_COMMIT_WAIT_S
+        if job.process is not None and job.process.is_committing and self._loop.time() < latest:
+            self._loop.call_later(_COMMIT_RECHECK_S, self._kill_process, job, latest)
+        elif job.process is not None and job.has_started:
             message = "Job has not stopped in time (%s); killing its subprocess, which cuts off any cleanup"
             log_job_event(logging.WARNING, "stuck", job, message, job.stop_message)
             job.process.abort(asyncio.CancelledError())
@@ -873,10 +900,9 @@ class Executor:
         is_counted = job in self.stuck and not is_thread
         self.stuck.add(job)
         self._may_be_idle.set()
-        if is_thread and not may_replace_process:  # Most sync tasks never check, so this is no reason for alarm.
-            message = "Job was cancelled, and stays active until its function returns. %s"
-            advice = "It is blocked or cleaning up" if job.is_interruptible else "To stop it, set interruptible=True"
-            log_job_event(logging.INFO, "cancelling", job, message, advice)
+        if is_thread and not may_replace_process:
+            message = "Job was cancelled, and stays active until its function returns. It is blocked or cleaning up"
+            log_job_event(logging.INFO, "cancelling", job, message)
             return
         self._resources.stats.stuck += not is_counted
         replace = self._resources.on_stuck if may_replace_process else None
