@@ -58,6 +58,7 @@ from echomq.engine.worker.execution.invoke import RawHandler, RawInvoker, TaskRe
 from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.thread_pool import ThreadPool
+from echomq.engine.worker.execution.thread_turns import ThreadTurns
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
 from echomq.engine.worker.fetch.slots import JobLimit, SharedCaps, queue_weights
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
@@ -531,6 +532,9 @@ class Worker:
         stack.callback(processes.close)
         stack.push_async_callback(processes.stop_idle)
         self._pool = processes if self._use_subprocesses else None
+        turns = None
+        if self._raw_invoker is None and any(task.definition.is_exclusive for task in app.registry):
+            stack.callback((turns := ThreadTurns(self._shared_caps)).close)
         is_main_thread = threading.current_thread() is threading.main_thread()  # No other thread receives Ctrl-C.
         return WorkerResources(
             resolver=self._raw_invoker
@@ -548,6 +552,7 @@ class Worker:
             hook_threads=hook_threads,
             callback_threads=callback_threads,
             pooled_queues=frozenset(queues if self._prefers_task_processes else ()) - self._lifespan_queues,
+            turns=turns,
             isolation=Isolation() if self._supervision is None else self._supervision.isolation,
             on_stuck=None if self._supervision is None else self._supervision.on_stuck,
             ends_process=self._ends_process,

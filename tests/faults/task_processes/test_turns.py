@@ -6,7 +6,6 @@ from types import ModuleType
 import pytest
 
 from echomq import Worker
-from echomq.engine.worker.execution import process_turns
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 
 pytestmark = pytest.mark.slow
@@ -14,10 +13,7 @@ pytestmark = pytest.mark.slow
 APP = "tests.faults.task_processes.two_queues:app"
 
 
-async def test_backlog_of_one_queue_does_not_keep_the_only_process_from_another(
-    tasks: ModuleType, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(process_turns, "_MAX_WAIT_S", WAIT_TIMEOUT_S)
+async def test_backlog_of_one_queue_does_not_keep_the_only_process_from_another(tasks: ModuleType) -> None:
     jobs = [(task.name, job) for task in (tasks.first, tasks.second) for job in await task.aenqueue_many([()] * 7)]
     async with running_worker(Worker(tasks.app, ["first", "second"], options=fast_options(process_pool_size=1))):
         starts = sorted([(await job.aresult(timeout=WAIT_TIMEOUT_S), name) for name, job in jobs])

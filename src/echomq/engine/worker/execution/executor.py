@@ -56,7 +56,6 @@ from echomq.engine.worker.execution.features import AttemptFeatures, ProcessEven
 from echomq.engine.worker.execution.hooks import CallbackRunner, EncodedResult, OutcomeHooks
 from echomq.engine.worker.execution.invoke import Invoker, MiddlewareChain
 from echomq.engine.worker.execution.prepare import JobPreparer
-from echomq.engine.worker.execution.process_turns import ProcessTurns
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.timeouts import TimeoutTracker
 from echomq.engine.worker.feature import Feature
@@ -75,7 +74,6 @@ _THREAD, _IN_TASK_PROCESS = TaskKind.THREAD, RecordState.IN_TASK_PROCESS
 _UNINTERRUPTED: Final = nullcontext()
 _TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
 _TIME_SLICE_S: Final = 0.05  # How long starting jobs may keep the event loop from its other work.
-_JOBS_PER_EXTRA_CLAIM: Final = 10  # See `process_fetch_limit`.
 _LATE_REPORT_INTERVAL_S: Final = 2.0
 _CANCEL_RECHECK_MS: Final = 1_000
 _COMMIT_RECHECK_S: Final = 0.002
@@ -121,7 +119,10 @@ class Executor:
     Attributes:
         running: The jobs and batches that occupy a slot, as an ordered set.
         stuck: The running jobs whose handler did not stop in time.
-        awaiting_process: The running jobs that are waiting because all task processes are in use.
+        awaiting_process: The running jobs that are waiting for a task process, or for their turn in the worker process.
+        preparing: The running jobs whose task may not be known yet.
+        jobs_since_wait: How many jobs have been prepared since the last one that may have had to wait for a process.
+        on_prepared: If set, it is called whenever a job has left `preparing`.
         features: The entry points of the features that a running job can use.
         preparer: Decodes the jobs.
         actions: Chooses the action for each outcome.
@@ -166,14 +167,16 @@ class Executor:
         self._context_vars = copy_context()
         self._may_be_idle = asyncio.Event()
         self._start_lock = Lock()  # A thread may start a job while the event loop stops it. One must come first.
-        self._preparing: set[ActiveJob] = set()
+        self.preparing: set[ActiveJob] = set()
         # Jobs that were stopped before they started, and whose retry strategy is running in a thread. They have no
         # slot.
         self._awaiting_strategy: set[ActiveJob] = set()
-        self._jobs_since_process_job = 0
-        self._on_prepared: Callable[[], None] | None = None
-        self._process_turns: ProcessTurns | None = None
-        self._process_events = ProcessEvents(self._end_process_wait, self._on_process_ready, self._on_process_done)
+        self.jobs_since_wait = 0
+        self.on_prepared: Callable[[], None] | None = None
+        self._turns = resources.turns
+        self._process_events = ProcessEvents(
+            self.awaiting_process.discard, self._on_process_ready, self._on_process_done
+        )
         self._new_jobs: list[ActiveJob] = []
         self._time_slice_end: float | None = None
         self._late_report_timer: asyncio.TimerHandle | None = None
@@ -200,7 +203,7 @@ class Executor:
         """Run a job or batch for which the caller has acquired a slot. No user code runs before this returns."""
         job.apply(_ASSIGN_SLOT)
         self.running[job] = None
-        self._preparing.add(job)
+        self.preparing.add(job)
         # Jobs start one loop iteration later. That lets the connection flush the next fetch first, so the server
         # processes it while they run.
         if not self._new_jobs:
@@ -238,29 +241,8 @@ class Executor:
         self._queue.is_asked_to_stop |= is_requested
         if self._processes is not None:
             self._processes.pool.announce_shutdown(is_requested=is_requested)
-
-    def watch_processes(self, callback: Callable[[], None], turns: ProcessTurns) -> None:
-        """Call `callback` whenever `process_fetch_limit` may have increased, and take turns with the other queues."""
-        assert self._processes is not None
-        self._on_prepared, self._process_turns = callback, turns
-        self._processes.pool.add_listener(callback)
-
-    def process_fetch_limit(self, *, only_processes: bool, has_backlog: bool, is_prefetching: bool) -> int:
-        """Return how many jobs may be claimed without hoarding process jobs that other workers could start.
-
-        Args:
-            only_processes: Whether the queue has only process tasks.
-            has_backlog: Whether the last fetch may have left jobs behind.
-            is_prefetching: Whether the worker is claiming jobs ahead of its free slots.
-        """
-        assert self._processes is not None
-        if is_prefetching and self._processes.pool.has_short_jobs:
-            return sys.maxsize  # The prefetch limit applies, and jobs that have to wait after all are released.
-        # The task of a job is not known until it has been prepared, so assume that it needs a process.
-        limit = self._processes.pool.fetch_limit(len(self._preparing), only_processes=only_processes)
-        # After a long run of other jobs, a process job is unlikely, and small fetches would slow those jobs down. Allow
-        # one more job for every ten that have been prepared since the last process job.
-        return limit + self._jobs_since_process_job // _JOBS_PER_EXTRA_CLAIM if has_backlog else limit
+        for job in list(self.awaiting_process) if is_requested else ():
+            self.stop(job, Event.RELEASE, "the job was released")
 
     async def wait_idle(self, *, ignore_stuck: bool = False) -> None:
         """Wait until no job is running, or with `ignore_stuck` until all that are running are stuck."""
@@ -362,7 +344,11 @@ class Executor:
             invoker = self.preparer.try_prepare(job) if may_decode and job.request is None else None
             if invoker and job.uses_task_process:
                 self._submit_to_process(job, invoker)
-            elif invoker and not (invoker.is_async or self.preparer.must_report_start(job)):
+            elif (
+                invoker
+                and not (invoker.is_async or self.preparer.must_report_start(job))
+                and (self._turns is None or self._turns.try_enter(job))
+            ):
                 self._submit_to_thread(job, invoker)
             else:
                 job.asyncio_task = create_lazy_task(self._loop, self._run(job, invoker), _TASK_NAME)
@@ -372,23 +358,27 @@ class Executor:
     def _watch_unstarted(self, jobs: list[ActiveJob]) -> None:
         """Make sure that jobs free their slots even if other code cancels their tasks before `_run` is entered."""
         for job in jobs:
-            if job.asyncio_task is not None and job in self._preparing:
+            if job.asyncio_task is not None and job in self.preparing:
                 job.asyncio_task.add_done_callback(partial(self._release_unstarted, job))
 
     def _release_unstarted(self, job: ActiveJob, task: asyncio.Task[None]) -> None:
         if job.asyncio_task is task:
             self.stop(job, Event.RELEASE)
 
-    async def _run(self, job: ActiveJob, invoker: Invoker | None) -> None:
+    async def _run(self, job: ActiveJob, invoker: Invoker | None) -> None:  # noqa: C901 - runs for every job
         """The body of a job's asyncio task. `invoker` is None if the job has yet to be prepared."""
         try:
             while (invoker is None or invoker.is_async) and self._should_yield():  # noqa: ASYNC110 - one iteration
                 await asyncio.sleep(0)
             if type(job) is ActiveBatch:
+                if not (self._resources.resolver.batch_invokers[job.task_name].is_async or job.uses_task_process):
+                    await self._take_turn(job)
                 invoker = await self._prepare_batch(job)
             else:
-                # A job that counts as preparing can hold back the next fetch (see `process_fetch_limit`).
+                # A job that counts as preparing can hold back the next fetch (see `ProcessDemand`).
                 invoker = invoker or await self.preparer.prepare(job, on_slow_decode=self._end_preparation)
+                if not (invoker.is_async or job.uses_task_process):
+                    await self._take_turn(job)
                 if not job.uses_task_process and self.preparer.must_report_start(job):
                     await self.preparer.report_start(job)
             if invoker.is_async:
@@ -416,6 +406,19 @@ class Executor:
             (self._fail_on_loop if invoker is None or invoker.is_async else self.fail)(job, error)
         else:
             self._exit(job, action)
+
+    async def _take_turn(self, job: ActiveJob) -> None:
+        """Wait until a `def` job may run in the worker process. The job keeps its turn until `_clean_up`."""
+        if self._turns is None or self._turns.try_enter(job):
+            return
+        turn = self._turns.wait(job)
+        self.awaiting_process.add(job)
+        self._owner.limit_wait()
+        self._end_preparation(job, may_wait=True)
+        try:
+            await turn
+        finally:
+            self.awaiting_process.discard(job)
 
     async def _encode_result(self, job: ActiveJob, invoker: Invoker, value: object) -> AckAction:
         """Return the action for an async handler's result, which is encoded in a thread if it has callbacks."""
@@ -500,11 +503,11 @@ class Executor:
         while any(call.errors for call in calls) and self._loop.time() < deadline:  # noqa: ASYNC110 - a log thread may end it
             await asyncio.sleep(_LOCALS_RECHECK_S)
 
-    def _end_preparation(self, job: ActiveJob) -> None:
-        self._preparing.discard(job)
-        self._jobs_since_process_job += 1
-        if self._on_prepared is not None:
-            self._on_prepared()
+    def _end_preparation(self, job: ActiveJob, *, may_wait: bool = False) -> None:
+        self.preparing.discard(job)
+        self.jobs_since_wait = 0 if may_wait else self.jobs_since_wait + 1
+        if self.on_prepared is not None:
+            self.on_prepared()
 
     def _start_timer(self, job: ActiveJob, *, needs_loop: bool = True) -> None:
         """Record that a job starts now, start its timeout, and notify the features that observe jobs."""
@@ -536,7 +539,7 @@ class Executor:
             job.set_hard_deadline(0)
 
     def _submit_to_thread(self, job: ActiveJob, invoker: Invoker) -> None:
-        self._end_preparation(job)
+        self._end_preparation(job, may_wait=self._turns is not None and self._turns.running.get(job) == 0)
         self._start_timer(job, needs_loop=False)
         self._resources.threads.submit(partial(self._run_in_thread, invoker), job, self._on_thread_done)
 
@@ -591,12 +594,8 @@ class Executor:
         assert self._processes is not None
         job.process = self._processes.create(job, invoker, self._process_events)
         self.awaiting_process.add(job)
-        if (turns := self._process_turns) is not None and turns.is_contested:
-            # The job still counts as preparing, so the queue claims no other.
-            count_free = partial(self._processes.pool.fetch_limit, 0, only_processes=True)
-            self._continue_after(partial(turns.give_way, self._queue.keys, count_free), job, self._acquire_process)
-        else:
-            self._acquire_process(job)
+        self._end_preparation(job, may_wait=True)
+        job.process.acquire()
         if job in self.awaiting_process:
             self._owner.limit_wait()
 
@@ -621,20 +620,8 @@ class Executor:
         job.asyncio_task = job.process.context.copy().run(create_lazy_task, self._loop, resume(), _TASK_NAME)
         job.asyncio_task.add_done_callback(check)
 
-    def _acquire_process(self, job: ActiveJob) -> None:
-        assert job.process is not None
-        self._end_preparation(job)
-        self._jobs_since_process_job = 0
-        job.process.acquire()
-
-    def _end_process_wait(self, job: ActiveJob) -> None:
-        if job in self.awaiting_process:
-            self.awaiting_process.remove(job)
-            if self._process_turns is not None:
-                self._process_turns.record_start(self._queue.keys)
-
     def _on_process_ready(self, job: ActiveJob) -> None:
-        self._end_process_wait(job)
+        self.awaiting_process.discard(job)
         if self.preparer.must_report_start(job):
             self._continue_after(partial(self.preparer.report_start, job), job, self._start_in_process)
         else:
@@ -918,7 +905,7 @@ class Executor:
                 self._resources.isolation.release(member)
             replace()
 
-    def _clean_up(self, job: ActiveJob) -> None:
+    def _clean_up(self, job: ActiveJob) -> None:  # noqa: C901 - runs for every job
         self.running.pop(job, None)
         job.finished_at = SYSTEM_CLOCK.monotonic()
         if job.lane is not None and self._metrics is not None and type(job) is not ActiveBatch:
@@ -937,7 +924,9 @@ class Executor:
             # If this attempt had lost its lease, the job's next attempt in this worker may be waiting for it to exit.
             if job.has_started and (exited := self._queue.lost_handlers.pop(job.job_id, None)) is not None:
                 exited.set()
-        if job in self._preparing:
+        if self._turns is not None:
+            self._turns.leave(job)
+        if job in self.preparing:
             self._end_preparation(job)
         if job.token > 1:
             self._resources.isolation.release(job)

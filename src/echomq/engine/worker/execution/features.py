@@ -21,6 +21,7 @@ from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.execution.invoke import Invoker, Resolver
 from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.execution.thread_pool import ThreadPool
+from echomq.engine.worker.execution.thread_turns import ThreadTurns
 from echomq.engine.worker.job import ActiveJob, JobProcess
 from echomq.engine.worker.metrics import QueueMetrics
 from echomq.engine.worker.options import WorkerOptions
@@ -128,6 +129,8 @@ class WorkerResources(Struct, frozen=True, kw_only=True):
     """Runs validators and other callbacks (`callbacks.py`), so that they never wait for hooks. None means `threads`."""
     pooled_queues: frozenset[str] = frozenset()
     """The queues whose jobs run in task processes even if their task names no executor."""
+    turns: ThreadTurns | None = None
+    """Keeps such a job apart from other `def` jobs in the worker process. None if every task names its executor."""
     isolation: Isolation = field(default_factory=Isolation)
     on_stuck: Callable[[], None] | None = None
     """Asks for this process to be replaced. Called when a handler is still running at its hard timeout."""

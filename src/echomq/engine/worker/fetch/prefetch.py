@@ -43,6 +43,11 @@ class PrefetchLimit:
         self.finished = 0
         self.waiting_bytes = 0
 
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the worker's settings allow prefetching."""
+        return self._maximum > 0
+
     def available(self, waiting: int) -> int:
         """Return how many more jobs may be prefetched, given how many are `waiting` for a slot.
 

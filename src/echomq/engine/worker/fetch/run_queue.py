@@ -5,10 +5,10 @@ to `add`. A job goes to the executor as soon as it has a *slot*, which is one un
 job ends, the executor calls `acknowledge` and `free_slot`.
 
 A job can have to wait because it was *prefetched* (claimed ahead of a free slot), because a blocking fetch returned it
-after the last slot was taken, because its batch closed while all slots were in use, or because all task processes are
-busy. One rule covers every case. The waiting jobs are checked every 0.1 seconds, and a job that is still waiting at the
-third consecutive check is *released*: it goes back to the server without using an attempt, so that another worker can
-start it. The rule counts checks instead of measuring time, so that a pause of the whole process releases no jobs.
+after the last slot was taken, because its batch closed while all slots were in use, or because it needs a process to
+itself. One rule covers every case. The waiting jobs are checked every 0.1 seconds, and a job that is still waiting at
+the third consecutive check is *released*: it goes back to the server without using an attempt, so that another worker
+can start it. The rule counts checks instead of measuring time, so that a pause of the whole process releases no jobs.
 
 Only a batch that is still filling is exempt, since its task has asked for that delay with `max_wait`.
 
@@ -36,6 +36,7 @@ from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResou
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.fetch.batch_tasks import Batcher
 from echomq.engine.worker.fetch.fairness import MAX_SUCCESSOR_WAIT_S
+from echomq.engine.worker.fetch.process_demand import ProcessDemand
 from echomq.engine.worker.fetch.share import ShareMeter
 from echomq.engine.worker.fetch.slots import Capacity, JobLimit, QueueSlots
 from echomq.engine.worker.fetch.start_order import StartOrder, find_long_backlog
@@ -100,7 +101,7 @@ class RunQueue:
         self._context_vars = copy_context()
         self._check_timer: asyncio.TimerHandle | None = None
         self._is_wake_scheduled = False
-        self._is_short_of_processes = False
+        self._turns = resources.turns
         self._only_batches = {task.batch is not None for task in tasks} == {True}
         self._is_paused = False
         self._cached_order: StartOrder | None = None
@@ -109,8 +110,6 @@ class RunQueue:
         self.waiting: OrderedDict[ActiveJob, int] = OrderedDict()  # A dict is slow to drain from the front.
         observers = [feature for feature in features if feature.observes_jobs]
         self.executor = Executor(resources, queue, attempts, self, observers)
-        in_processes = {self.executor.preparer.uses_task_process(task) for task in tasks}
-        self._uses_processes, self._only_processes = True in in_processes, in_processes == {True}
         self.share = ShareMeter(queue, self.executor.running)
         self.capacity = Capacity(
             self.free,
@@ -121,8 +120,9 @@ class RunQueue:
         self._held = HeldSlots(acker, features, slots, self.capacity)
         self.batcher = Batcher(resources, self.executor, self._start_or_wait, capacity=self.capacity, cap=slots.cap)
         self._isolation.add_listener(self.wake_fetcher)
-        if self._uses_processes:
-            self.executor.watch_processes(self._on_process_limit_changed, slots.process_turns)
+        self._demand = ProcessDemand(
+            self.executor, queue, slots, tasks, turns=self._turns, job_limit=job_limit, on_change=self._on_process_free
+        )
 
     @property
     def is_empty(self) -> bool:
@@ -246,22 +246,21 @@ class RunQueue:
                 LOG.info("Queue %s: releasing %s because the running jobs are taking longer", overdue[0].queue, jobs)
             else:
                 LOG.debug("Queue %s: releasing %s that this worker cannot start now", overdue[0].queue, jobs)
-            if not self.executor.awaiting_process.isdisjoint(overdue):
-                self.slots.process_turns.record_release(self._queue.keys)
-                if not self._uses_processes:
-                    self._expect_process_jobs()
+            for job in self.executor.awaiting_process.intersection(overdue):
+                self._give_up(job)
             self.release(job for job in overdue if job in self.waiting or job in self.executor.awaiting_process)
         self._check_timer = None
         if self.waiting or self.executor.awaiting_process:
             self._schedule_check(checks)
 
-    def _expect_process_jobs(self) -> None:
-        """Start limiting fetches by the free task processes, although no process task was declared for this queue.
-
-        A caller can route a job to any queue. Without the limit, this worker would keep claiming and releasing the job.
-        """
-        self._uses_processes = True
-        self.executor.watch_processes(self._on_process_limit_changed, self.slots.process_turns)
+    def _give_up(self, job: ActiveJob) -> None:
+        """Record that a job has waited in vain for a process."""
+        assert job.request is not None
+        self._demand.expect(job.request.definition)
+        if self._turns is not None:
+            self._turns.give_up(job)
+        if self._job_limit is not None:
+            self._job_limit.refund(len(job.members))
 
     # The `JobOwner` methods, which the executor calls
 
@@ -286,7 +285,8 @@ class RunQueue:
             self.share.record_end(job)
         self._acker.acknowledge(job, action, is_last=not (self.executor.running or self.waiting))
         if type(action) is DeferAction and action.pauses_lane:
-            self.release(other for other in self.waiting if job.lane in (None, other.lane))
+            unstarted = (*self.waiting, *self.executor.awaiting_process)
+            self.release(other for other in unstarted if job.lane in (None, other.lane))
 
     def free_slot(self, job: ActiveJob) -> None:
         """Give a slot to the next waiting job, or else offer it to the fetchers once any successor is ready."""
@@ -336,8 +336,12 @@ class RunQueue:
         """Apply an operator's change. The jobs that were claimed for the former capacity are released."""
         self.resize(concurrency)
         self._is_paused = is_paused
-        self.release(self.waiting)
+        self.release([*self.waiting, *self.executor.awaiting_process])
         self.wake_fetcher()
+
+    def recheck_processes(self) -> None:
+        """Fetch if the lack of a process no longer prevents it."""
+        self._demand.notify()
 
     def resize(self, concurrency: int) -> None:
         """Size the fetches for the number of slots that this process normally fills."""
@@ -348,12 +352,9 @@ class RunQueue:
     def accepts_any_job(self) -> bool:
         """Whether a job of any task could start, given a slot.
 
-        Having no free task process only makes this False if the queue has recently had a process job.
+        Having no free process only makes this False if the queue has recently had a job that needed one.
         """
-        if self._uses_processes:
-            limit = self.executor.process_fetch_limit(only_processes=True, has_backlog=True, is_prefetching=False)
-            return limit > 0 and not self.is_blocked
-        return not self.is_blocked
+        return not self.is_blocked and self._demand.has_free_process()
 
     @property
     def is_blocked(self) -> bool:
@@ -398,24 +399,26 @@ class RunQueue:
         return MAX_PENDING_ACKS + self.concurrency - pending
 
     def _limit(self, free_slots: int) -> int:
-        """Reduce a number of free slots to what the batcher, the acknowledgements and the task processes allow."""
+        """Reduce a number of free slots to what the batcher, the acknowledgements and the processes allow."""
         free = min(free_slots - len(self.batcher.preparing), self._ack_capacity())
-        if not self._uses_processes:
+        if self._demand.resource is None:
             return free
-        limit = self.executor.process_fetch_limit(
-            only_processes=self._only_processes,
-            has_backlog=not self._queue.fetch.is_idle,
-            is_prefetching=self.slots.is_prefetching(),
-        )
-        limit = max(0, limit - self._held.count)  # A successor may need the process as well as the slot.
-        self._is_short_of_processes |= limit < free
+        limit = max(0, self._demand.limit() - self._held.count)  # A successor may need the process as well as the slot.
+        if limit and self.batcher.task_names:  # One process is enough for a whole batch.
+            limit = max(limit, self.batcher.remaining_capacity)
+        # An idle queue keeps waiting for jobs. If one arrives, `QueueSlots.is_full` makes the queue ask for a share.
+        elif not limit and self.slots.is_shared and not self.slots.is_backlogged:
+            limit = 1
         return min(free, limit)
 
-    def _on_process_limit_changed(self) -> None:
-        if self._is_short_of_processes:
-            self._is_short_of_processes = False  # `_limit` sets this again if processes are still short.
-            # If the pool is what limits the fetch, waiting for more free slots would not make the batch larger.
-            self.capacity.slot_freed(is_last=0 < self.free() < self.slots.free())
+    def _on_process_free(self) -> None:
+        if self.slots.is_shared:
+            self.slots.offer()
+        # If the processes are what limits the fetch, waiting for more free slots would not make the batch larger.
+        if self.capacity.is_collecting:
+            self.capacity.slot_freed(
+                is_last=self.free() > 0 and (self.slots.is_shared or self.free() < self.slots.free())
+            )
 
     def _wake_fetcher_soon(self) -> None:
         """Wake the fetcher once for all jobs that finish in this event loop iteration, and at once for the last job."""

@@ -25,17 +25,19 @@ Several queues, called *partners*, may also have a *shared cap*, because their j
 The cap of each partner is what the other partners leave. For example, `search` and `bulk` share one slot, and the cap
 of `search` is 0 while a job of `bulk` runs. Partners take turns by their weights. While their shared cap is full, they
 earn no credit against the other queues.
+
+A `def` job may also need a process to itself. If there are fewer free processes than slots, the queues that need them
+divide the processes by their weights, as if those were a shared cap (`process_demand.py`).
 """
 
 import asyncio
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from heapq import heapify, heapreplace
 from typing import ClassVar, Final, Protocol, TypeAlias
 
 from echomq._utils.event_loop import wait_event
-from echomq.engine.worker.execution.process_turns import ProcessTurns
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
 from echomq.engine.worker.options import check_weights
 from echomq.errors import InvalidOptionError
@@ -59,6 +61,22 @@ def queue_weights(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str, 
     return check_weights(dict.fromkeys(queues, 1))
 
 
+class Demand(Protocol):
+    """What the jobs of a queue or shard need besides a slot."""
+
+    resource: object
+    """The processes that the jobs compete for."""
+    is_mixed: bool
+    """Whether some of the jobs do not need that resource."""
+
+    @property
+    def unidentified(self) -> int:
+        """The claimed jobs that may yet turn out to need the resource."""
+
+    def limit(self) -> int:
+        """Return how many more jobs the resource allows the queue to claim."""
+
+
 @dataclass(slots=True, eq=False)
 class _QueueState:
     weight: int
@@ -70,6 +88,7 @@ class _QueueState:
     running: int = 0
     reserved: int = 0  # slots set aside for the fetch in flight
     waiting: int = 0  # claimed jobs that have no slot yet
+    demands: list[Demand] = field(default_factory=list)  # of its shards; empty if it is the worker's only consumer
 
     def room(self) -> int:
         """Return how many more jobs the cap allows the queue to claim."""
@@ -92,6 +111,7 @@ class SlotLedger(Protocol):
     """
 
     has_siblings: bool
+    has_available_sibling: bool
 
     def try_start(self, queue: str) -> bool:
         """Count a job that is about to start, or return False if it has to wait."""
@@ -119,7 +139,6 @@ class SlotPool:
             with the highest one have a share.
         claimed_priorities: Each queue's priority at its latest fetch. This decides whose waiting job starts first.
         ledger: Counts the slots of the whole command. Only set in the worker processes of `echomq worker`.
-        process_turns: Divides the task processes by the same weights.
         shared_caps: For each shared cap, its queues by name and its number of slots.
     """
 
@@ -159,7 +178,6 @@ class SlotPool:
         self.concurrency = concurrency
         self.running = 0
         self.ledger: SlotLedger | None = None
-        self.process_turns = ProcessTurns(weights, strict=strict)
 
     @property
     def has_backlog(self) -> bool:
@@ -175,7 +193,9 @@ class SlotPool:
         """Return each backlogged queue's share of the free slots."""
         if self.cached_shares is None:
             times = {name: queue.virtual_time for name, queue in self.queues.items() if queue.is_backlogged}
-            self.cached_shares = self._divide(max(0, self.free) + self.prefetch.available(self.waiting), times)
+            self.cached_shares = self._divide_by_demand(
+                max(0, self.free) + self.prefetch.available(self.waiting), times
+            )
         return self.cached_shares
 
     def resize(self, concurrency: int, caps: Mapping[str, int] | None = None) -> None:
@@ -281,6 +301,32 @@ class SlotPool:
         }
         return self._divide(max(0, self.free), times)[idle_name]
 
+    def _divide_by_demand(self, free: int, times: dict[str, float]) -> dict[str, int]:
+        """Like `_divide`, but give the queues that are short of processes no more slots than they can use together."""
+        shares = self._divide(free, times)
+        short: dict[object, dict[str, int]] = {}
+        for name in times:
+            if (demands := self.queues[name].demands) and (limit := min(each.limit() for each in demands)) < free:
+                short.setdefault(demands[0].resource, {})[name] = limit
+        for limits in short.values():
+            unidentified = {name: sum(each.unidentified for each in self.queues[name].demands) for name in limits}
+            room = max(limit + unidentified[name] for name, limit in limits.items())
+            room = max(0, room - sum(self.queues[name].reserved + unidentified[name] for name in limits))
+            if sum(map(shares.__getitem__, limits)) <= room and all(shares[name] <= limits[name] for name in limits):
+                continue
+            wanted = sum(map(shares.__getitem__, limits))
+            allowed = self._divide(min(room, wanted), {name: times[name] for name in limits if limits[name]})
+            shares |= {name: min(limit, allowed.get(name, 0)) for name, limit in limits.items()}
+            free -= sum(map(shares.__getitem__, limits))
+            behind = min(times[name] for name in limits)
+            times = {name: time for name, time in times.items() if name not in limits}
+            shares |= self._divide(free, times)
+            # As at a cap, the queues earn no credit against the others while they are short of processes.
+            competing = (time for name, time in times.items() if self.queues[name].running < self.queues[name].cap)
+            for name in limits if (credit := min(competing, default=behind) - behind) > 1 else ():
+                self.queues[name].virtual_time += credit - 1
+        return shares
+
     def _divide(self, free: int, times: dict[str, float]) -> dict[str, int]:
         """Divide `free` slots among the queues in `times`, which maps names to virtual times."""
         if not free or not times:
@@ -344,7 +390,6 @@ class QueueSlots:
 
     Attributes:
         prefetch: The pool's prefetch limit.
-        process_turns: The pool's turns at the task processes.
         cap: The most slots that the queue may ever use, which may exceed those of the pool.
         has_shared_cap: Whether the queue has a shared cap, which comes from the `concurrency` of a lifespan.
         is_shared: Whether other queues or shards of this worker use the same slots.
@@ -358,7 +403,6 @@ class QueueSlots:
         self._queue = queue
         self._state = pool.queues[queue]
         self.prefetch = pool.prefetch
-        self.process_turns = pool.process_turns
         self.cap = self._state.cap
         self.has_shared_cap = any(queue in queues for queues, _ in pool.shared_caps)
         self.is_shared = self.takes_turns or len(pool.queues) > 1
@@ -398,7 +442,35 @@ class QueueSlots:
 
     def is_full(self) -> bool:
         """Return whether a claimed job would have no slot, because the queue has no share and can take no more."""
-        return (self._pool.free <= 0 or self._state.running >= self._state.cap) and not self._state.is_backlogged
+        state = self._state
+        if state.is_backlogged:
+            return False
+        return self._pool.free <= 0 or state.running >= state.cap or not all(each.limit() for each in state.demands)
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether the queue is asking for a share of the free slots."""
+        return self._state.is_backlogged
+
+    def add_demand(self, demand: Demand) -> None:
+        """Have the pool divide a resource among the queues that need it. Call `offer` when it may have become free."""
+        if self.is_shared:
+            self._state.demands.append(demand)
+
+    def offer(self) -> None:
+        """Divide the free slots again."""
+        self._pool.offer_slots()
+
+    def should_look_ahead(self, demand: Demand) -> bool:
+        """Return whether to claim a job even though its resource is in use, which keeps the job from other workers.
+
+        A mixed queue has to, or its other jobs would wait. Its competitors then have to as well, or they would never
+        find the resource free.
+        """
+        if (ledger := self._pool.ledger) is not None and ledger.has_available_sibling:
+            return False
+        others = (each for queue in self._pool.queues.values() if queue.is_backlogged for each in queue.demands)
+        return demand.is_mixed or any(each.is_mixed and each.resource is demand.resource for each in others)
 
     def is_giving_way(self) -> bool:
         """Return whether a slot that this consumer could use now is about to go to another queue or shard."""
@@ -565,6 +637,11 @@ class JobLimit:
     def __init__(self, max_jobs: int, on_reached: Callable[[], None]) -> None:
         self._on_reached = on_reached
         self.remaining = max_jobs
+
+    def refund(self, count: int) -> None:
+        """Stop counting jobs that were released before they started, unless the limit has been reached."""
+        if self.remaining:
+            self.remaining += count
 
     def take(self, count: int) -> int:
         """Return how many of `count` claimed jobs may start. The caller must release the rest."""

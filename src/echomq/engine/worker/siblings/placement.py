@@ -86,6 +86,7 @@ class Placement:
     Attributes:
         concurrency: The command's number of slots, which an operator can change.
         has_siblings: Whether the command had other processes at the last update.
+        has_available_sibling: Whether one of those could start a job of any task.
     """
 
     def __init__(
@@ -99,7 +100,7 @@ class Placement:
         processes: TaskProcessPool | None,
     ) -> None:
         self.concurrency = options.concurrency
-        self.has_siblings = False
+        self.has_siblings = self.has_available_sibling = False
         self._siblings = siblings
         self._own = siblings.own
         self._options = options
@@ -178,6 +179,10 @@ class Placement:
         self.has_siblings = bool(others)
         awake = [row for row in others if now_ms - row[SEEN_AT_MS] < _FROZEN_AFTER_MS]
         available = [row for row in awake if row[IS_AVAILABLE] or now_ms < self._grace_ends_at_ms]
+        if self.has_available_sibling != bool(available):
+            self.has_available_sibling = bool(available)
+            for consumer in self._consumers:
+                consumer.run_queue.recheck_processes()
         total = min(self.concurrency, sum(self._caps.get(queue, self.concurrency) for queue in pool.queues))
 
         running_elsewhere = sum(row[ALL_QUEUES.running] for row in others)

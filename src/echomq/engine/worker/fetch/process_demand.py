@@ -1,0 +1,130 @@
+"""Limits a queue's fetches to the jobs that can get a process, so that other workers can start the rest.
+
+A `def` job may need more than a slot: a task process, or its turn in the worker process (`thread_turns.py`). The task
+of a job is only known after the claim, so each claimed job counts as needing a process until it has been prepared.
+
+A queue is *mixed* if some of its tasks need no process. While no process is free, the worker still *looks ahead* in
+such a queue by claiming one job at a time, so that the jobs of those tasks do not starve.
+"""
+
+import sys
+from collections.abc import Callable, Collection
+from typing import Final
+
+from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.worker.execution.executor import Executor
+from echomq.engine.worker.execution.thread_turns import ThreadTurns
+from echomq.engine.worker.fetch.slots import JobLimit, QueueSlots
+from echomq.engine.worker.job import QueueResources
+
+_JOBS_PER_EXTRA_CLAIM: Final = 10
+
+
+class ProcessDemand:
+    """What the jobs of one queue or shard need besides a slot. Implements `Demand`.
+
+    Args:
+        executor: Runs the jobs, and decides where.
+        queue: The queue's state.
+        slots: The queue's share of the worker's slots.
+        tasks: The tasks that are expected in the queue.
+        turns: The turns in the worker process, if any task needs them.
+        job_limit: The worker's `max_jobs` limit, if any.
+        on_change: Called when `limit` may have increased.
+    """
+
+    def __init__(
+        self,
+        executor: Executor,
+        queue: QueueResources,
+        slots: QueueSlots,
+        tasks: Collection[TaskDefinition],
+        *,
+        turns: ThreadTurns | None,
+        job_limit: JobLimit | None,
+        on_change: Callable[[], None],
+    ) -> None:
+        self.resource: object = None
+        self.is_mixed = False
+        self._executor = executor
+        self._queue = queue
+        self._slots = slots
+        self._tasks = {task.name: task for task in tasks}
+        self._pool = None if executor.features.processes is None else executor.features.processes.pool
+        self._turns = turns
+        self._job_limit = job_limit
+        self._on_change = on_change
+        self._is_watching = self._is_short = False
+        self._classify()
+
+    @property
+    def unidentified(self) -> int:
+        """The claimed jobs that may yet turn out to need a process."""
+        return len(self._executor.preparing)
+
+    def expect(self, task: TaskDefinition) -> None:
+        """Count on more jobs of a task. A caller can route a job to any queue, whatever its task declares."""
+        self._tasks[task.name] = task
+        self._classify()
+
+    def limit(self) -> int:
+        """Return how many jobs may be claimed."""
+        # The last job under `max_jobs` must be able to start, because the worker will claim no other in its place.
+        may_wait = self._job_limit is None or self._job_limit.remaining > 1
+        has_backlog = not self._queue.fetch.is_idle
+        limit = self._count_free(
+            looks_ahead=may_wait and self._slots.should_look_ahead(self),
+            may_prefetch=has_backlog and self._slots.prefetch.is_enabled,
+            is_prefetching=self._slots.is_prefetching(),
+        )
+        if limit == sys.maxsize:
+            return limit
+        self._is_short = True
+        return limit + self._count_extra() if has_backlog and may_wait else limit
+
+    def has_free_process(self) -> bool:
+        """Return whether the queue's next job is likely to start at once."""
+        return self._count_free(looks_ahead=False, may_prefetch=False, is_prefetching=False) + self._count_extra() > 0
+
+    def notify(self) -> None:
+        """React to a change of the processes."""
+        if self._pool is not None and self._pool.can_run_exclusive is not self._can_run_exclusive:
+            self._classify()
+        if self._is_short:
+            self._is_short = False  # `limit` sets this again if processes are still short.
+            self._on_change()
+
+    def _count_extra(self) -> int:
+        """After many jobs that needed no process, more are likely, and small fetches would slow those down."""
+        return self._executor.jobs_since_wait // _JOBS_PER_EXTRA_CLAIM
+
+    def _count_free(self, *, looks_ahead: bool, may_prefetch: bool, is_prefetching: bool) -> int:
+        # While short jobs are prefetched, the prefetch limit applies. Jobs that have to wait after all are released.
+        free, pool, turns, unidentified = sys.maxsize, self._pool, self._turns, len(self._executor.preparing)
+        if self._uses_pool and pool is not None and not (is_prefetching and pool.has_short_jobs):
+            free = pool.fetch_limit(unidentified, only_processes=not looks_ahead)
+        if self._groups and turns is not None and not (is_prefetching and turns.has_short_jobs):
+            in_turn = turns.fetch_limit(self._groups, unidentified, is_mixed=looks_ahead, may_prefetch=may_prefetch)
+            free = min(free, in_turn)
+        return free
+
+    def _classify(self) -> None:
+        """Work out where the expected jobs run. That changes when the pool loses or regains its processes."""
+        pool, turns, tasks = self._pool, self._turns, self._tasks.values()
+        self._can_run_exclusive = pool is not None and pool.can_run_exclusive
+        local = [task for task in tasks if not self._executor.preparer.uses_task_process(task)]
+        in_threads = [task for task in local if task.kind in (TaskKind.THREAD, TaskKind.PROCESS)]
+        self._uses_pool = len(local) < len(tasks)
+        self._groups = {turns.groups_of(task, self._queue.keys.queue) for task in in_threads} if turns else set()
+        if self._uses_pool:
+            self.resource, self.is_mixed = pool, bool(local)
+        elif self._groups:
+            self.resource, self.is_mixed = turns, len(in_threads) < len(local)
+        else:
+            return
+        if not self._is_watching:
+            self._is_watching = True
+            self._executor.on_prepared = self.notify
+            self._slots.add_demand(self)
+            for source in filter(None, (pool, turns)):
+                source.add_listener(self.notify)
