@@ -757,14 +757,10 @@ class Facts:
         return self._overrule(run, verdicts, failure, run.start + self.timeout(run) - TICK)
 
     def _apply_cancellation(self, run: Run, verdicts: set[Verdict]) -> set[Verdict]:
-        time = self.cancelled_at(run)
-        if verdicts != {"completed"}:
-            return self._overrule(run, verdicts - {"completed"}, {"cancelled"}, time) | (verdicts & {"completed"})
-        if any(step.start <= time and run.end - TICK <= step.end < inf for step in self.steps[run.serial]):
-            return verdicts  # It has returned as soon as its current step had finished. Limit: cancelled steps.
-        if run.batch:  # It is only asked to stop once all of its jobs are. Limit: shared attempts.
-            time = max(self.cancelled_at(self.runs[serial - 1]) for serial in run.batch)
-        return self._overrule(run, verdicts, {"cancelled"}, time + self.cancel_timeout(run))  # Limit: threads.
+        if verdicts == {"completed"}:  # It has returned without noticing a cancellation, however late.
+            return verdicts
+        overruled = self._overrule(run, verdicts - {"completed"}, {"cancelled"}, self.cancelled_at(run))
+        return overruled | (verdicts & {"completed"})
 
     def _overrule(self, run: Run, before: set[Verdict], after: set[Verdict], time: float) -> set[Verdict]:
         """Choose by whether a run has ended before or after its worker learned of a stop. Limit: races."""

@@ -176,7 +176,7 @@ async def test_only_the_bad_item_of_a_batch_is_dead_lettered(app: EchoMQ, queue:
 
 
 @pytest.mark.parametrize("is_batch", [False, True])
-async def test_cancelled_thread_is_active_until_it_returns(
+async def test_cancelled_thread_is_active_until_it_returns_and_then_completed(
     app: EchoMQ, queue: str, is_batch: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "echomq.worker")
@@ -202,11 +202,10 @@ async def test_cancelled_thread_is_active_until_it_returns(
             assert (await job.astatus()).state is JobState.ACTIVE
         finally:
             proceed.set()
-        with pytest.raises(JobCancelledError, match="cancelled"):
-            await job.aresult(timeout=WAIT_TIMEOUT_S)
+        await job.aresult(timeout=WAIT_TIMEOUT_S)
         await app.ajobs(queue).reprocess(job.job_id)
-        await poll_until(lambda: len(events) == 4)
-    assert events == ["start", "end", "start", "end"]
+        assert (await job.astatus()).state is JobState.COMPLETED
+    assert events == ["start", "end"]
 
 
 async def test_job_cancelled_during_a_shutdown_ends_when_it_exits(app: EchoMQ, queue: str) -> None:

@@ -235,12 +235,12 @@ async def test_shutdown_waits_for_a_cancelled_thread(
     async with running_worker(worker) as task, asyncio.timeout(WAIT_TIMEOUT_S):
         await until(started.is_set)
         await job.acancel()
-        await until(lambda: "stays active until its function returns" in caplog.text)
+        await until(lambda: "runs on until it stops itself" in caplog.text)
         worker.stop()
         await asyncio.wait({task}, timeout=1)  # A worker that does not wait for the thread has exited by now.
         proceed.set()
         assert (await task).still_running == ()
-    assert (await job.astatus()).state == "cancelled"
+    assert (await job.astatus()).state == "completed"
 
 
 async def test_job_failing_during_shutdown_is_reported_as_failed(app: EchoMQ, queue: str) -> None:

@@ -167,18 +167,20 @@ async def test_stuck_thread_is_logged_with_its_stack_and_not_as_returned(
 
 
 @pytest.mark.parametrize("times_out", [False, True])
-async def test_cancelled_thread_is_reported_as_stuck_only_at_its_hard_timeout(
+async def test_cancelled_thread_completes_late_and_is_stuck_only_at_its_hard_timeout(
     harness: ExecutorHarness, caplog: pytest.LogCaptureFixture, times_out: bool
 ) -> None:
     caplog.set_level("INFO", "echomq.worker")
     harness.cancel_timeout = 0.02
     job, proceed = await start_blocked_thread(harness, 1)
     interrupt(harness, job, "cancel")
-    await harness.executor.wait_idle(ignore_stuck=True)
+    await wait_until(lambda: bool(logged_events(caplog)))
+    assert not harness.executor.stuck
     if times_out:
+        job.has_timed_out = True
         harness.executor.stop(job, Event.HARD_TIMEOUT)
     proceed.set()
-    assert await harness.action_for(job) == CANCELLED
+    assert await harness.action_for(job) == (CANCELLED if times_out else completion(b"1"))
     assert logged_events(caplog) == ["cancelling", *["stuck"] * times_out]
     assert harness.stats.stuck == times_out
 
