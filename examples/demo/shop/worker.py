@@ -1,16 +1,15 @@
-"""A worker for the queues in its arguments. Unlike `echomq worker`, it ends with the process that started it."""
+"""Runs `echomq worker` for the queues in its arguments, and ends it with the process that started this one."""
 
-import logging
-import os
+import subprocess
 import sys
-
-from echomq import Worker
-from examples.demo.shop.tasks import app
 
 WEIGHTS = {"orders": 3, "emails": 2, "webhooks": 2, "media": 2, "reports": 1, "returns": 1}
 
 if __name__ == "__main__":
-    logging.disable(logging.ERROR)  # The simulated failures would look like failures of the demo.
-    with Worker(app, {queue: WEIGHTS[queue] for queue in sys.argv[1:]}):
+    queues = ",".join(f"{queue}:{WEIGHTS[queue]}" for queue in sys.argv[1:])
+    command = [sys.executable, "-m", "echomq", "worker", "examples.demo.shop.tasks:app", "--queues", queues]
+    # The simulated failures would look like failures of the demo.
+    quiet = subprocess.DEVNULL
+    with subprocess.Popen(command, stdin=quiet, stdout=quiet, stderr=quiet) as worker:  # noqa: S603 - trusted command
         sys.stdin.read()  # Returns when the demo exits, even if it is killed.
-        os._exit(0)  # The server is about to be deleted, so running jobs need not finish.
+        worker.kill()  # The server is about to be deleted, so running jobs need not finish.

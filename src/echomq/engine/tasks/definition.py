@@ -75,7 +75,7 @@ HistoryMode = bool | Literal["metadata"]
 """What the history keeps of a task's jobs: everything, nothing, or everything except arguments, headers and result."""
 
 ExecutorName = Literal["thread", "process"]
-"""Where a worker runs sync tasks."""
+"""Where a worker runs a sync task. Without one, each job has its process to itself."""
 
 Upgrade = Callable[[dict[str, Any]], dict[str, Any]]
 """Converts the arguments of one payload version to those of the next."""
@@ -111,7 +111,7 @@ class TaskDefaults(TypedDict, total=False):
     result_ttl: Duration | None
     expires_in: Duration | None
     history: HistoryMode
-    executor: ExecutorName
+    executor: ExecutorName | None
     interruptible: bool
     cancel_timeout: Duration | None
     on_commit: OnCommit

@@ -91,6 +91,7 @@ class JobStatus:
         paused_workers: How many of those workers are paused. Only the inspector sets this.
         starting_workers: How many of those workers are still starting. Only the inspector sets this.
         capped_workers: How many workers have free slots, but only for other queues. Only the inspector sets this.
+        workers_without_process: How many of those have no free process for a `def` job. Only the inspector sets this.
         worker: The `host:pid` of the worker that has reported running the job. Only the inspector sets this.
         batch_size: The number of jobs in the batch of an active job. Only the inspector sets this.
         awaits_batch: Whether that batch has yet to start. Only the inspector sets this.
@@ -146,6 +147,7 @@ class JobStatus:
     paused_workers: int = 0
     starting_workers: int = 0
     capped_workers: int = 0
+    workers_without_process: int = 0
     worker: str | None = None
     batch_size: int | None = None
     awaits_batch: bool = False
@@ -498,6 +500,9 @@ def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:
     elif status.free_slots == 0 and status.starting_workers:
         message = f"no worker of queue {status.queue} has a free slot, with {status.starting_workers:,} still starting"
         yield WaitReason("workers_starting", message, "wait until their lifespans and task processes are ready")
+    elif status.free_slots == 0 and status.workers_without_process:
+        message = f"no worker of queue {status.queue} has a free process, and a `def` job needs one to itself"
+        yield WaitReason("workers_busy", message, 'wait, add workers, or give thread-safe tasks `executor="thread"`')
     elif status.free_slots == 0 and status.capped_workers:
         message = f"queue {status.queue} is using all the slots that its workers allow it, or that it shares"
         yield WaitReason(

@@ -129,6 +129,11 @@ class ConsumerSet:
             capped |= {queue: shared for queue in queues if queue not in capped or shared[0] <= capped[queue][0]}
         return tuple((queue, busy, cap) for queue, (cap, busy) in capped.items())
 
+    def queues_without_process(self) -> tuple[str, ...]:
+        """Return the queues whose next job is likely to wait for a process. Thread-safe."""
+        queues = self._queues.items()
+        return tuple(name for name, queue in queues if not queue.consumers[0].run_queue.demand.has_free_process())
+
     def collected_jobs(self) -> list[ActiveJob]:
         """Return the jobs whose batch has not started."""
         claimed = (job for consumer in self.consumers for job in consumer.queue.active.snapshot())

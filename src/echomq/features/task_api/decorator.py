@@ -62,8 +62,10 @@ class TaskDecorator:
         expires_in: Start no attempt later than this after the job was first due, and dead-letter the job instead. A
             job that has finished a durable step continues. Defaults to never.
         history: Whether to record its jobs, True by default. "metadata" omits arguments, headers and results.
-        executor: Where a sync function runs: "thread", the default, or "process". No other option changes where the
-            function runs.
+        executor: Where a sync function runs. By default, its job never runs beside another `def` job in the same
+            process: it gets a task process if the worker has them, and otherwise runs alone in the worker process.
+            "thread" declares the function thread-safe, so that its jobs share the worker process. "process" always
+            uses a task process, enters no lifespans, and is interrupted whenever its job has to stop.
         interruptible: Whether a task in a thread gets `asyncio.CancelledError` when its job is cancelled, outlasts a
             shutdown or loses its lease, as async and process tasks always do. Defaults to False, because the exception
             can arrive between any two of the task's calls. Before `echomq worker` exits, it interrupts every task.

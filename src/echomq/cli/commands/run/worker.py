@@ -123,8 +123,8 @@ def worker(
         typer.Option(
             envvar="ECHOMQ_PROCESSES",
             metavar="N|auto",
-            help="A fixed number of worker processes. With `auto`, the worker starts with one, and adds more while jobs"
-            " keep them all busy and there are CPUs and memory to spare.",
+            help="With `auto`, each `def` job gets a task process, from a pool that grows on demand. With N, exactly N"
+            " worker processes run the jobs, and each runs one job at a time of the `def` tasks that name no executor.",
         ),
     ] = "auto",
     single_process: Annotated[

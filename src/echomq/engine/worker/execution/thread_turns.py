@@ -129,7 +129,7 @@ class ThreadTurns:
         self._pass_turns()
 
     def fetch_limit(self, expected: Collection[int], unidentified: int, *, is_mixed: bool, may_prefetch: bool) -> int:
-        """Return how many jobs to claim from a queue that has `def` tasks.
+        """Return how many jobs to claim from a queue that has `def` tasks. Thread-safe.
 
         Args:
             expected: The groups of those tasks.
@@ -142,7 +142,7 @@ class ThreadTurns:
             return sys.maxsize
         is_paused, is_taken = self._fetch_pause is not None, self._alone_since is not None
         if self._owed is not None:
-            is_missing = self._owed in expected and all(groups != self._owed for groups, _ in self._line.values())
+            is_missing = self._owed in expected and all(groups != self._owed for groups, _ in list(self._line.values()))
             free = int(is_missing and not (self.running and (is_paused or is_taken)))
         elif self.running and not is_taken:
             free = int(not self._line)  # If that job does not fit, its wait keeps further jobs from starting.
@@ -170,7 +170,7 @@ class ThreadTurns:
             return False
         if groups & _THREAD_SAFE and not self._unsafe_count:
             return True
-        return all(groups & other for other in self.running.values())
+        return all(groups & other for other in list(self.running.values()))
 
     def _enter(self, job: ActiveJob, groups: int) -> None:
         self.running[job] = groups

@@ -83,7 +83,7 @@ class ProcessDemand:
         return limit + self._count_extra() if has_backlog and may_wait else limit
 
     def has_free_process(self) -> bool:
-        """Return whether the queue's next job is likely to start at once."""
+        """Return whether the queue's next job is likely to start at once. Thread-safe."""
         return self._count_free(looks_ahead=False, may_prefetch=False, is_prefetching=False) + self._count_extra() > 0
 
     def notify(self) -> None:
@@ -126,5 +126,7 @@ class ProcessDemand:
             self._is_watching = True
             self._executor.on_prepared = self.notify
             self._slots.add_demand(self)
-            for source in filter(None, (pool, turns)):
-                source.add_listener(self.notify)
+            if pool is not None:
+                pool.add_listener(self.notify)
+            if turns is not None:
+                turns.add_listener(self.notify)

@@ -74,6 +74,7 @@ class RunQueue:
         share: Measures the worker time of the lanes.
         batcher: Collects the jobs of batch tasks.
         capacity: Lets the fetcher wait until more jobs may be claimed.
+        demand: Limits the fetches by the free processes.
         waiting: The jobs and closed batches that have no slot, oldest first, with the size of their payloads.
     """
 
@@ -120,7 +121,7 @@ class RunQueue:
         self._held = HeldSlots(acker, features, slots, self.capacity)
         self.batcher = Batcher(resources, self.executor, self._start_or_wait, capacity=self.capacity, cap=slots.cap)
         self._isolation.add_listener(self.wake_fetcher)
-        self._demand = ProcessDemand(
+        self.demand = ProcessDemand(
             self.executor, queue, slots, tasks, turns=self._turns, job_limit=job_limit, on_change=self._on_process_free
         )
 
@@ -256,7 +257,7 @@ class RunQueue:
     def _give_up(self, job: ActiveJob) -> None:
         """Record that a job has waited in vain for a process."""
         assert job.request is not None
-        self._demand.expect(job.request.definition)
+        self.demand.expect(job.request.definition)
         if self._turns is not None:
             self._turns.give_up(job)
         if self._job_limit is not None:
@@ -341,7 +342,7 @@ class RunQueue:
 
     def recheck_processes(self) -> None:
         """Fetch if the lack of a process no longer prevents it."""
-        self._demand.notify()
+        self.demand.notify()
 
     def resize(self, concurrency: int) -> None:
         """Size the fetches for the number of slots that this process normally fills."""
@@ -354,7 +355,7 @@ class RunQueue:
 
         Having no free process only makes this False if the queue has recently had a job that needed one.
         """
-        return not self.is_blocked and self._demand.has_free_process()
+        return not self.is_blocked and self.demand.has_free_process()
 
     @property
     def is_blocked(self) -> bool:
@@ -401,9 +402,9 @@ class RunQueue:
     def _limit(self, free_slots: int) -> int:
         """Reduce a number of free slots to what the batcher, the acknowledgements and the processes allow."""
         free = min(free_slots - len(self.batcher.preparing), self._ack_capacity())
-        if self._demand.resource is None:
+        if self.demand.resource is None:
             return free
-        limit = max(0, self._demand.limit() - self._held.count)  # A successor may need the process as well as the slot.
+        limit = max(0, self.demand.limit() - self._held.count)  # A successor may need the process as well as the slot.
         if limit and self.batcher.task_names:  # One process is enough for a whole batch.
             limit = max(limit, self.batcher.remaining_capacity)
         # An idle queue keeps waiting for jobs. If one arrives, `QueueSlots.is_full` makes the queue ask for a share.

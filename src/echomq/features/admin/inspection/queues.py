@@ -220,6 +220,8 @@ def redact_errors(details: JobDetails, redactor: Redactor) -> JobDetails:
 
 def _free_slots(worker: WorkerInfo, queue: str) -> int:
     """Return how many of the worker's free slots this queue may use."""
+    if queue in worker.queues_without_process:
+        return 0
     below_cap = [cap - active for name, active, cap in worker.capped_queues if name == queue]
     return min([worker.concurrency - worker.active, *below_cap])
 
@@ -239,6 +241,8 @@ def describe_job(record: JobRecord, status: JobStatus, workers: Sequence[WorkerI
                 status, workers=count, free_slots=sum(free), paused_workers=paused, capped_workers=free.count(0)
             )
             status = replace(status, starting_workers=sum(w.state == "starting" for w in able))
+            short = [w for w in able if w.state == "running" and record.queue in w.queues_without_process]
+            status = replace(status, workers_without_process=sum(w.active < w.concurrency for w in short))
     attempt = (record.job_id, status.attempts) if status.state is JobState.ACTIVE else None
     reports = ((w, job) for w in workers for job in w.jobs if (job.job_id, job.attempt) == attempt)
     worker, running = next(reports, (None, None))

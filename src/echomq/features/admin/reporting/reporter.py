@@ -149,6 +149,9 @@ class Consumers(Protocol):
     def capped_queues(self) -> tuple[tuple[str, int, int], ...]:
         """Return `WorkerInfo.capped_queues`."""
 
+    def queues_without_process(self) -> tuple[str, ...]:
+        """Return `WorkerInfo.queues_without_process`."""
+
     def collected_jobs(self) -> Sequence[ActiveJob]:
         """Return the jobs whose batch has not started."""
 
@@ -405,6 +408,7 @@ class StatusReporter(Reporter):
             concurrency=concurrency,
             configured_concurrency=None if concurrency == configured else configured,
             capped_queues=() if consumers is None else consumers.capped_queues(),
+            queues_without_process=() if consumers is None else consumers.queues_without_process(),
             control=self.control,
             blocked=is_blocked,
             state=self._state,

@@ -77,6 +77,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         configured_concurrency: The number that it was started with, if an operator has set another.
         capped_queues: The name, the busy slots and the cap of each queue that `queue_concurrency` or the
             `concurrency` of a lifespan limits. Queues that share a cap also share its busy slots.
+        queues_without_process: The queues whose next `def` job would have to wait for a process, even with a free slot.
         state: `starting` until its lifespans and task processes are ready, `running`, `paused`, `draining` at an
             operator's request, `stopping` for any other shutdown, or `unresponsive` while its event loop does not
             respond.
@@ -116,6 +117,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     concurrency: int
     configured_concurrency: int | None = None
     capped_queues: tuple[tuple[str, int, int], ...] = ()
+    queues_without_process: tuple[str, ...] = ()
     state: WorkerState
     started_at: datetime
     last_seen_at: datetime
@@ -246,6 +248,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     control: ReportedControl
     configured_concurrency: int | None = None
     capped_queues: tuple[tuple[str, int, int], ...] = ()
+    queues_without_process: tuple[str, ...] = ()
     recent: tuple[tuple[str, str, _Count, _Count], ...] = ()
     deferrals: tuple[tuple[str, str, str, tuple[str, ...], int], ...] = ()
     fingerprint: str = ""
@@ -294,6 +297,7 @@ def worker_info(
         concurrency=report.concurrency,
         configured_concurrency=report.configured_concurrency,
         capped_queues=report.capped_queues,
+        queues_without_process=report.queues_without_process,
         control_id=report.control.id,
         state=_worker_state(report),
         started_at=_to_datetime(report.started_at),

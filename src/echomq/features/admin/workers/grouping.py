@@ -54,6 +54,11 @@ def _merge(processes: Sequence[WorkerInfo]) -> WorkerInfo:
         latest,
         active=min(sum(each.active for each in serving), latest.concurrency),
         capped_queues=tuple((queue, min(by_queue[queue], cap), cap) for queue, _, cap in latest.capped_queues),
+        queues_without_process=tuple(
+            queue
+            for queue in latest.queues_without_process
+            if all(queue in each.queues_without_process for each in serving)
+        ),
     )
 
 
