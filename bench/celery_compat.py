@@ -8,7 +8,7 @@ All run the installed Celery with its default settings and no result backend.
 - launch: the time to the first task, and the memory (PSS), with 4 processes and an application that loads 200 MB.
 - recycle: the worker's CPU time per task with that application and one task per child.
 - steady: the workers' and the server's CPU time per task, and the median time from the call of `delay` to the task's
-  start, in the `steady-200` scenario of `worker.py`.
+  start, in the `steady-200` scenario of `worker.py`, but with ten threads in each worker.
 """
 
 import argparse
@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from comparison.measure import Bench
 from comparison.queues import QUEUES, install, unfinished_jobs
-from comparison.scenarios import Scenario, Setup
+from comparison.scenarios import ONE_PROCESS, Scenario, Setup
 
 TRANSPORTS = {"stock": "", "on_echomq": "echomq.contrib.celery:Transport"}
 
@@ -82,7 +82,10 @@ def _measure(part: Part, rounds: int) -> list[list[dict[str, float]]]:
         )
         environ = {**own.environ, "BENCH_TRANSPORT": transport, "BENCH_MEGABYTES": str(part.megabytes)}
         installations[name] = replace(own, application="celery_on_echomq", environ=environ)
-    setups = tuple(Setup(name, "steady", workers=4) if part.method == "steady" else Setup(name) for name in TRANSPORTS)
+    setups = tuple(
+        Setup(name, "steady", ONE_PROCESS["celery"], workers=4) if part.method == "steady" else Setup(name)
+        for name in TRANSPORTS
+    )
     with Bench(Scenario("Celery", part.method, setups), installations, seconds=0, jobs=part.jobs, timeout=120) as bench:
         # The workers alternate, so that a change in the machine's speed affects both.
         return [[bench.measure(setup) for setup in setups] for _ in range(rounds)]

@@ -137,7 +137,7 @@ async def _measure(layout: Layout, workload: str, jobs: int) -> Cost:
     async def async_noop(user_id: int, subject: str) -> None: ...
 
     is_tuned = workload == "tuned"
-    task: Task[..., Any] = app.task(async_noop) if is_tuned else app.task(sync_noop)
+    task: Task[..., Any] = app.task(async_noop) if is_tuned else app.task(executor="thread")(sync_noop)
     worker = Worker(app, options=WorkerOptions(concurrency=TUNED_CONCURRENCY) if is_tuned else WorkerOptions())
     async with app:
         gc.collect()

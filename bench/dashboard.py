@@ -79,7 +79,7 @@ from echomq import EchoMQ, WorkerOptions
 
 app = EchoMQ()
 
-@app.task(name="sync")
+@app.task(name="sync", executor="thread")
 def sync_noop(user_id: int, subject: str) -> None: ...
 
 @app.task(name="async")

@@ -137,7 +137,7 @@ def _measure_worker(server: RealServer, level: str | None) -> dict[str, float]:
 
 
 def _define_task(app: EchoMQ) -> Task[[], float]:
-    @app.task(queue="bench", name="read_clock")
+    @app.task(queue="bench", name="read_clock", executor="thread")
     def read_clock() -> float:
         return time.monotonic()
 

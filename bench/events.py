@@ -67,7 +67,7 @@ def _measure(server: RealServer, variant: str, count: int) -> dict[str, Cost]:
         app.add_middleware(OpenTelemetryMiddleware(tracer_provider=TracerProvider(shutdown_on_exit=False)))
     costs: dict[str, Cost] = {}
 
-    @app.task
+    @app.task(executor="thread")
     def noop(user_id: int, subject: str) -> None: ...
 
     @contextmanager

@@ -83,7 +83,7 @@ async def _measure(server: RealServer, kind: str, variant: str, count: int) -> C
 
     async def async_noop(user_id: int, subject: str) -> None: ...
 
-    task = app.task(sync_noop) if kind == "sync" else app.task(async_noop)
+    task = app.task(executor="thread")(sync_noop) if kind == "sync" else app.task(async_noop)
     worker = Worker(app, options=WorkerOptions() if kind == "sync" else WorkerOptions(concurrency=TUNED_CONCURRENCY))
     receipt_ttl_ms = 0 if variant == "no receipts" else DEFAULT_RESULT_TTL_MS
     with patch("echomq.features.history.worker.DEFAULT_RESULT_TTL_MS", receipt_ttl_ms):

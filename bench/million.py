@@ -51,7 +51,7 @@ def backlog(jobs: int) -> Iterator[tuple[EchoMQ, Redis]]:
     """Run a server on which so many no-op sync jobs are waiting."""
     with valkey_server() as server, EchoMQ(server.url) as app, Redis(unix_socket_path=str(server.unix_path)) as client:
 
-        @app.task(name="noop")
+        @app.task(name="noop", executor="thread")
         def noop(text: str) -> None: ...
 
         payload = noop.message("0" * 64).payload()

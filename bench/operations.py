@@ -109,7 +109,7 @@ def scan_vs_fetch(options: argparse.Namespace) -> float:
 def block_jobs(app: EchoMQ, count: int) -> None:
     """Leave `count` jobs blocked behind the dead first jobs of their keys."""
 
-    @app.task(name="ship", limit=Limit(ordered=True, key="order_id"))
+    @app.task(name="ship", limit=Limit(ordered=True, key="order_id"), executor="thread")
     def ship(order_id: int) -> None:
         raise Fail("no such order")
 
@@ -126,7 +126,7 @@ def make_drain(app: EchoMQ, count: int) -> Callable[[], float]:
     """Return a function that times a worker on `count` jobs of a task without a limit."""
     numbers, is_done = itertools.count(1), threading.Event()
 
-    @app.task(name="noop")
+    @app.task(name="noop", executor="thread")
     def noop() -> None:
         if next(numbers) % count == 0:
             is_done.set()

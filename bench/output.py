@@ -145,7 +145,7 @@ def _deployment(keys: list[str]) -> Iterator[_Deployment]:
 def _create_app(url: str, keys: list[str]) -> "tuple[EchoMQ, Task[[str], int]]":
     app = EchoMQ(url, encryption_keys=keys)
 
-    @app.task(name="review")
+    @app.task(name="review", executor="thread")
     def review(document: str) -> int:
         return len(document)
 

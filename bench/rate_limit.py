@@ -48,7 +48,7 @@ def define(app: EchoMQ) -> Task[[], float]:
 def define_sleep(app: EchoMQ) -> Task[[], None]:
     """Register the task for concurrency limits. It has no result, so nobody waits for its acknowledgement."""
 
-    @app.task(name="sleep", queue=QUEUE)
+    @app.task(name="sleep", queue=QUEUE, executor="thread")
     def sleep() -> None:
         time.sleep(JOB_S)
 

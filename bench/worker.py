@@ -1,6 +1,6 @@
 """Compare echomq with other job queues, each started by its own command.
 
-    python bench/worker.py [--json] [--only SCENARIO...] [--queues NAME...] [--rounds N] [--save FILE]
+    python bench/worker.py [--json] [--only SCENARIO... | --process-targets] [--queues NAME...] [--save FILE]
 
 docs/benchmarks.md describes the method. The first run installs the queues. One that cannot be installed, fails or
 hangs is reported, and the run continues without it.
@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from comparison.measure import Bench
 from comparison.queues import QUEUES, Installation, UnavailableError, install
-from comparison.results import Results, Row, label, summarize
+from comparison.results import PROCESS_TARGETS, TARGETS, Results, Row, label, summarize
 from comparison.scenarios import GROUPS, SCENARIOS
 
 from tests.support.servers import server_binary
@@ -31,6 +31,9 @@ from tests.support.servers import server_binary
 def main() -> None:
     """Run the scenarios and print the medians."""
     options = _parse_arguments()
+    if options.process_targets:
+        options.only = list(dict.fromkeys(target.scenario for target in PROCESS_TARGETS))
+        options.queues = [queue for queue in options.queues if queue != "cauli"]
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stops the servers and workers too.
     results = Results.load(options.save) if options.save and options.save.exists() else Results()
     results.machine = _describe_machine()
@@ -49,6 +52,7 @@ def main() -> None:
             Row(setup, error=missing.get(setup.queue), date=today)
             for setup in SCENARIOS[name].setups
             if setup.queue in options.queues and re.search(options.match, f"{name} {label(setup)}")
+            if not options.process_targets or any(target.needs(name, setup) for target in PROCESS_TARGETS)
         ]
         _run_scenario(name, rows, installations, options)
         print(name)
@@ -59,14 +63,28 @@ def main() -> None:
         print(f"({time.monotonic() - started:.0f} s)", flush=True)
         if options.save:
             results.save(options.save)
+    _print_targets(results)
     if options.json:
         print(json.dumps(summarize(results)))
+
+
+def _print_targets(results: Results) -> None:
+    for target in TARGETS:
+        if ratio := target.ratio(results):
+            threads = target.ratio(results, "thread")
+            verdict = "met" if target.is_met(ratio) else "MISSED"
+            remark = f"  (threads: {threads:.2f})" if threads else ""
+            print(f"{target.name:36}{ratio:6.2f}  target {target.limit:<5} {verdict:6}{remark}".rstrip())
 
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--json", action="store_true", help="print a summary as one JSON object at the end")
-    parser.add_argument(
+    selection = parser.add_mutually_exclusive_group()
+    selection.add_argument(
+        "--process-targets", action="store_true", help="run the rows of the targets for task processes"
+    )
+    selection.add_argument(
         "--only",
         nargs="+",
         choices=[*SCENARIOS, *GROUPS],

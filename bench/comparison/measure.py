@@ -34,10 +34,11 @@ POLL_S = 0.004
 COOL_DOWN = 0.15  # The share of real jobs at the end of a run that is not timed.
 NEIGHBOR_JOBS = 309  # Eight run alone, then comes the long job, and 300 run beside it.
 STARTUP_JOBS = 3
+BUSY_JOBS = 10
 SETTLE_S = 1
 MEMORY_JOBS = 3_000
 ENQUEUE_JOBS = 1_000
-STEADY_WARM_UP_S = 1
+STEADY_WARM_UP_S = 3  # Long enough for echomq to start the task processes that the load needs.
 STEADY_S = 4
 STEADY_POLL_S = 0.05  # Frequent polling would compete with the workers.
 IDLE_S = 20
@@ -161,7 +162,7 @@ class Bench(ExitStack):
         return {**sample, "rate": (last - first) * 1e9 / (ends[last] - ends[first])}
 
     def _measure_backlog(self, setup: Setup, server: _Server) -> Sample:
-        """Time a long backlog from the end of its first job, which includes the time that it takes to add processes."""
+        """Time a long backlog from the end of its first job, which includes the time to start task processes."""
         sample, ends = self._drain_work(setup, server)
         return {**sample, "rate": (len(ends) - 1) * 1e9 / (ends[-1] - ends[0])}
 
@@ -222,6 +223,20 @@ class Bench(ExitStack):
                 "idle_mb": worker.memory_bytes() / 1e6,
                 "anonymous_mb": worker.anonymous_bytes() / 1e6,
                 "producer_ms": statistics.median(producer_ms),
+                "processes": len(worker.tree()),
+            }
+
+    def _measure_busy(self, setup: Setup, server: _Server) -> Sample:
+        """Measure a worker's memory while it holds ten jobs, each of which has done its work."""
+        server.client.flushall()
+        times = self._reset_times(BUSY_JOBS)
+        self._produce(setup, server, "fill", BUSY_JOBS)
+        with self._worker(setup, server) as worker:
+            self._wait(worker, lambda: all(times), f"run {BUSY_JOBS} jobs at once")
+            self._wait_until_quiet([worker])
+            return {
+                "busy_mb": worker.memory_bytes() / 1e6,
+                "anonymous_mb": worker.anonymous_bytes() / 1e6,
                 "processes": len(worker.tree()),
             }
 
@@ -395,7 +410,7 @@ class Bench(ExitStack):
             "BENCH_TASK": setup.task,
             "BENCH_RESULT": "done" if self._scenario.returns_value else "",
             "BENCH_LANES": str(setup.lanes),
-            "BENCH_SWITCH_MS": str(setup.switch_ms),
+            "BENCH_EXECUTOR": setup.executor,
             "BENCH_TIMES": str(self._directory / "times"),
         }
 
@@ -435,9 +450,8 @@ class Bench(ExitStack):
         """Run a worker by its own command, with its output going to a file."""
         queue, log = QUEUES[setup.queue], self._directory / f"worker-{number}.log"
         flags = "" if setup.settings == "default" else setup.settings
-        if setup.task == "steady":
-            flags = queue.steady.format(number=number)
-        command = shlex.split(f"{queue.command} {flags}")
+        naming = queue.naming.format(number=number) if setup.workers > 1 else ""
+        command = shlex.split(f"{queue.command} {flags} {naming}")
         environ = self._environ(setup, server.url)
         with log.open("wb") as file:
             process = psutil.Popen(

@@ -47,6 +47,7 @@ _P90 = Metric("p90_ms", "90th percentile, ms", is_ranked=True)
 _SLOWEST = Metric("max_ms", "Slowest job, ms", is_ranked=True)
 _FIRST_JOB = Metric("first_job_ms", "Command to first job, ms", is_ranked=True)
 _IDLE_MEMORY = Metric("idle_mb", "Idle memory, MB", is_ranked=True)
+_BUSY_MEMORY = Metric("busy_mb", "Memory, MB", is_ranked=True)
 _ANONYMOUS_MEMORY = Metric("anonymous_mb", "Anonymous memory, MB", is_ranked=True)
 _PRODUCER = Metric("producer_ms", "Import and enqueue, ms", is_ranked=True)
 # The first metric of each method of measurement orders the table and is drawn.
@@ -68,6 +69,7 @@ METRICS = {
     "burst": (_RATE,),
     "neighbor": (_MEDIAN, _P90, _SLOWEST, Metric("alone_ms", "Without the long job, ms")),
     "startup": (_FIRST_JOB, _IDLE_MEMORY, _ANONYMOUS_MEMORY, _PRODUCER),
+    "busy": (_BUSY_MEMORY, _ANONYMOUS_MEMORY),
     "memory": (Metric("bytes", "Bytes per job", is_ranked=True),),
     "enqueue": (
         Metric("single", "Jobs per second, one at a time", is_rate=True, is_ranked=True),
@@ -92,6 +94,17 @@ SUMMARY = (
     ("django-startup", _ANONYMOUS_MEMORY, "Its anonymous memory with Django, MB"),
     ("startup", _PRODUCER, "A new interpreter imports the tasks and enqueues, ms"),
 )
+# The headings of the targets that the summary has no row for, or whose row continues the one above it.
+TARGET_HEADINGS = {
+    ("defaults", "rate"): "Tasks that do nothing",
+    ("wait", "rate"): "Tasks that wait for 100 ms",
+    ("neighbor-grown", "max_ms"): "The slowest short job beside a long one, on a worker that has grown",
+    ("steady-200", "worker_us"): "Worker CPU per job at 200 jobs per second",
+    ("django-startup", "idle_mb"): "Memory of an idle worker with Django",
+    ("django-startup", "anonymous_mb"): "Anonymous memory of an idle worker with Django",
+    ("django-busy", "busy_mb"): "Memory with ten Django jobs at once",
+    ("django-startup", "first_job_ms"): "From the command to the end of the first job, with Django",
+}
 CHARTED = ("highlight", "thumbnail", "django", "steady-200", "defaults")
 PUBLISHED = [name for name in GROUPS["published"] if name != "capacity"]
 
@@ -102,7 +115,7 @@ def main() -> None:
     blocks = {
         "summary": _summary(results),
         "throughput": _throughput(results),
-        "targets": table(("Measurement", "Target", "echomq", "Result"), _targets(results)),
+        "targets": table(("Measurement", "Compared with", "Target", "echomq", "Result"), _targets(results)),
         "overhead": _overhead(results),
         "losses": table(("Scenario", "Configuration", "echomq", "Ahead of it"), _losses(results)),
         "machine": _machine(results),
@@ -143,8 +156,8 @@ def _throughput(results: Results) -> str:
 
 
 def _all_rows(results: Results, name: str) -> list[Row]:
-    rows = results.rows(name)
-    if len(rows) < len(SCENARIOS[name].setups):
+    rows = results.rows(name, executor="")
+    if len(rows) < sum(not setup.executor for setup in SCENARIOS[name].setups):
         sys.exit(f"{RESULTS.name} lacks a row of the scenario {name!r}; measure it again")
     return rows
 
@@ -174,14 +187,15 @@ def _summary_cell(row: Row, rows: list[Row], metric: Metric) -> str:
 
 
 def _targets(results: Results) -> Iterator[tuple[str, ...]]:
-    headings = {(name, metric.key): heading for name, metric, heading in SUMMARY}
+    headings = {(name, metric.key): heading.rpartition(",")[0] for name, metric, heading in SUMMARY} | TARGET_HEADINGS
     for target in TARGETS:
         ratio = target.ratio(results)
         yield (
-            headings[target.scenario, target.metric].rpartition(",")[0],
+            headings[target.scenario, target.metric],
+            QUEUES[target.peers[0]].title if len(target.peers) == 1 else "The better one",
             f"{'At least' if target.metric == 'rate' else 'At most'} {target.limit}×",
-            f"{ratio:.2f}×",
-            "Met" if target.is_met(ratio) else "**Missed**",
+            "" if ratio is None else f"{ratio:.2f}×",
+            "Not measured" if ratio is None else "Met" if target.is_met(ratio) else "**Missed**",
         )
 
 
@@ -191,7 +205,7 @@ def _overhead(results: Results) -> str:
     items.append(("defaults", _RATE, "Draining a backlog, jobs per second"))
     lines = ["Jobs that only sleep or do nothing show echomq's own overhead. cauli has a Rust core.\n"]
     for name, metric, heading in items:
-        [ours] = results.rows(name, queue="echomq", server="plain", lanes=0)
+        [ours] = results.rows(name, queue="echomq", server="plain", lanes=0, executor="")
         verdict = _verdict(ours, [row for row in results.rows(name) if row.is_peer], metric)
         title, _, unit = heading.partition(", ")
         lines.append(f"- {title}: {number(ours[metric.key])} {unit}, {verdict}.")
@@ -199,7 +213,7 @@ def _overhead(results: Results) -> str:
 
 
 def _machine(results: Results) -> str:
-    dates = {name: min(row.date for row in results.scenarios[name]) for name in PUBLISHED}
+    dates = {name: min(row.date for row in results.scenarios[name]) for name in PUBLISHED if name in results.scenarios}
     latest = max(dates.values())
     text = "Measured on {date} on {system} with {cpu} and {server}.".format(date=latest, **results.machine)
     if older := [f"*{SCENARIOS[name].title}* ({date})" for name, date in dates.items() if date < latest]:
@@ -316,6 +330,8 @@ def _label(row: Row, rows: list[Row]) -> str:
     """Name a row by its queue, and by what distinguishes it from the scenario's other rows."""
     setup = row.setup
     words = [QUEUES[setup.queue].title]
+    if setup.executor:
+        words.append("threads")
     if setup.lanes:
         words.append(f"{setup.lanes} lanes")
     if setup.queue == "echomq" and any(other.setup.server == "module" for other in rows):

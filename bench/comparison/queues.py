@@ -31,8 +31,7 @@ class Queue:
         guarantee: The delivery guarantee.
         unfinished: Returns the number of jobs that the server holds as waiting, unacknowledged or failed.
         speed: Rough no-op jobs per second, for the first guess of a job count.
-        steady: The arguments that make a worker a single process, in the steady state. `{number}` stands for the
-            worker's number.
+        naming: The arguments that tell several workers apart. `{number}` stands for the worker's number.
     """
 
     name: str
@@ -43,7 +42,7 @@ class Queue:
     unfinished: Callable[[Redis], int]
     speed: int
     guarantee: str = AT_LEAST_ONCE
-    steady: str = ""
+    naming: str = ""
 
 
 @dataclass(frozen=True)
@@ -74,7 +73,7 @@ _QUEUES = (
         "echomq",
         packages=("--editable", f"{ROOT}[all,django]", *WORK_PACKAGES),  # The README installs `all`, with uvloop.
         command="echomq worker peers.own:app",
-        defaults="Up to 1 process per core, 10 jobs at a time, a log line and a history record per job",
+        defaults="Up to 10 task processes with 1 job each, a log line and a history record per job",
         unfinished=unfinished_jobs("default"),
         speed=15_000,
     ),
@@ -86,7 +85,6 @@ _QUEUES = (
         defaults="1 process per core, with 8 threads each",
         unfinished=_sizes("dramatiq:default.msgs", "dramatiq:default.XQ"),
         speed=2_500,
-        steady="--processes 1",
     ),
     Queue(
         "celery",
@@ -97,7 +95,7 @@ _QUEUES = (
         guarantee="Acknowledged before the task runs: a crash loses the running jobs",
         unfinished=_sizes("celery", "unacked"),
         speed=1_000,
-        steady="--pool threads --concurrency 10 --hostname {number}@bench",
+        naming="--hostname {number}@bench",
     ),
     Queue(
         "cauli",

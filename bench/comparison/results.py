@@ -73,28 +73,56 @@ class Results:
 
 @dataclass(frozen=True)
 class Target:
-    """A goal for the ratio of echomq's value to the better of Dramatiq's and Celery's. It is a minimum for a rate."""
+    """A goal for the ratio of echomq's value, with default settings, to the best value among `peers`.
+
+    It is a minimum for a rate, and otherwise a maximum.
+    """
 
     scenario: str
     metric: str
     limit: float
+    peers: tuple[str, ...] = _PEERS
 
-    def ratio(self, results: Results) -> float | None:
+    @property
+    def name(self) -> str:
+        """The key in the summary."""
+        return "_".join((self.scenario, self.metric, *(() if self.peers == _PEERS else self.peers)))
+
+    def ratio(self, results: Results, executor: str = "") -> float | None:
         """Return the ratio of the medians, or None if a row is missing."""
-        ours = results.rows(self.scenario, queue="echomq")
-        theirs = [row[self.metric] for peer in _PEERS for row in results.rows(self.scenario, queue=peer)]
-        if not ours or len(theirs) < len(_PEERS):
+        ours = results.rows(self.scenario, queue="echomq", server="plain", lanes=0, executor=executor)
+        theirs = [row[self.metric] for peer in self.peers for row in results.rows(self.scenario, queue=peer)]
+        if not ours or len(theirs) < len(self.peers):
             return None
         return ours[0][self.metric] / (max(theirs) if self.metric == "rate" else min(theirs))
+
+    def needs(self, scenario: str, setup: Setup) -> bool:
+        """Return whether a row takes part in the ratio, with either of echomq's executors."""
+        is_plain = setup.server == "plain" and not setup.lanes
+        return scenario == self.scenario and is_plain and setup.queue in ("echomq", *self.peers)
 
     def is_met(self, ratio: float) -> bool:
         """Return whether a ratio reaches the goal."""
         return ratio >= self.limit if self.metric == "rate" else ratio <= self.limit
 
 
+PROCESS_TARGETS = (
+    Target("defaults", "rate", 2, ("dramatiq",)),
+    Target("defaults", "rate", 8, ("celery",)),
+    Target("highlight", "rate", 0.97),
+    Target("thumbnail", "rate", 0.97),
+    Target("wait", "rate", 5, ("celery",)),
+    Target("neighbor-grown", "max_ms", 1, ("celery",)),
+    Target("steady-200", "worker_us", 0.5, ("celery",)),
+    Target("django-startup", "idle_mb", 1, ("celery",)),
+    Target("django-busy", "busy_mb", 1, ("celery",)),
+    Target("startup", "first_job_ms", 0.5, ("celery",)),
+    Target("django-startup", "first_job_ms", 0.7, ("celery",)),
+)
+"""What it may cost to give each job a process to itself."""
 TARGETS = (
+    *PROCESS_TARGETS,
     Target("burst", "rate", 0.85),
-    Target("highlight", "rate", 0.95),
     Target("django", "rate", 0.95),
     Target("neighbor", "p50_ms", 1),
     Target("neighbor", "p90_ms", 1.5),
@@ -108,7 +136,7 @@ TARGETS = (
 def summarize(results: Results) -> dict[str, Any]:
     """Return the ratios of the targets that were measured, and the rows that failed."""
     summary: dict[str, Any] = {
-        f"{target.scenario}_{target.metric}": {
+        target.name: {
             "ratio": round(ratio, 3),
             "target": target.limit,
             "met": target.is_met(ratio),
@@ -128,5 +156,5 @@ def summarize(results: Results) -> dict[str, Any]:
 def label(setup: Setup) -> str:
     """Describe a configuration in full, for the terminal."""
     counts = (f"{name}={count}" for name in ("lanes", "workers") if (count := getattr(setup, name)) > 1)
-    interval = [f"switch={setup.switch_ms}ms"] if setup.switch_ms else []
-    return " ".join((setup.queue, setup.task, setup.settings, setup.server, *counts, *interval))
+    executor = [f"executor={setup.executor}"] if setup.executor else []
+    return " ".join((setup.queue, setup.task, setup.settings, setup.server, *counts, *executor))

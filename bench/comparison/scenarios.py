@@ -6,7 +6,8 @@ from comparison.queues import QUEUES
 
 PAYLOAD_BYTES = 64
 RECOMMENDED_SERVER = ("--hash-max-listpack-value", "1024")
-SWITCH_INTERVALS_MS = (0.5, 1, 2, 5)
+# The flags with which a worker runs its jobs in one process.
+ONE_PROCESS = {"dramatiq": "--processes 1", "celery": "--pool threads --concurrency 10"}
 
 
 @dataclass(frozen=True)
@@ -20,7 +21,7 @@ class Setup:
         server: `plain`, `module` (has the native module) or `recommended` (has `RECOMMENDED_SERVER`).
         lanes: The number of lanes to spread the jobs over.
         workers: The number of workers.
-        switch_ms: The interpreter's switch interval, if the application sets one.
+        executor: The executor that echomq's task names, if any.
     """
 
     queue: str
@@ -29,7 +30,7 @@ class Setup:
     server: str = "plain"
     lanes: int = 0
     workers: int = 1
-    switch_ms: float = 0
+    executor: str = ""
 
 
 @dataclass(frozen=True)
@@ -69,9 +70,8 @@ def _each(task: str, *, server: str = "plain", workers: int = 1) -> tuple[Setup,
     return tuple(Setup(name, task, server=server, workers=workers) for name in QUEUES)
 
 
-def _with_intervals(name: str, setup: Setup, *, jobs_per_core: int = 0) -> Scenario:
-    setups = tuple(replace(setup, switch_ms=ms) for ms in SWITCH_INTERVALS_MS)
-    return replace(_REAL[name], setups=setups, jobs_per_core=jobs_per_core)
+def _threads(task: str, *, workers: int = 1) -> Setup:
+    return Setup("echomq", task, workers=workers, executor="thread")
 
 
 _FIFTY_AT_A_TIME = {
@@ -82,56 +82,67 @@ _FIFTY_AT_A_TIME = {
     "cauli": "--concurrency 50",
 }
 _STEADY = Setup("echomq", "steady", workers=4)
+_STEADY_THREADS = _threads("steady", workers=4)
 _REAL = {
     "burst": Scenario("Pure Python, a burst", "burst", _real("highlight"), jobs_per_core=400),
     "highlight": Scenario("Pure Python, a backlog", "backlog", _real("highlight"), jobs_per_core=2_400),
-    "thumbnail": Scenario("Thumbnails", "work", _real("thumbnail"), jobs_per_core=120),
-    "django": Scenario("Django", "backlog", _real("receipt"), jobs_per_core=10_000, has_database=True),
+    "thumbnail": Scenario("Thumbnails", "work", (*_real("thumbnail"), _threads("thumbnail")), jobs_per_core=120),
+    "django": Scenario(
+        "Django", "backlog", (*_real("receipt"), _threads("receipt")), jobs_per_core=10_000, has_database=True
+    ),
     "neighbor": Scenario("20 queries beside a long job, new worker", "neighbor", _real("neighbor"), has_database=True),
     "neighbor-grown": Scenario(
         "20 queries beside a long job, grown worker", "neighbor", _real("neighbor"), has_database=True, is_warm=True
     ),
     "startup": Scenario("Start-up", "startup", _real("sync")),
     "django-startup": Scenario("Start-up with Django", "startup", _real("receipt"), has_database=True),
+    "django-busy": Scenario(
+        "Ten Django jobs at once",
+        "busy",
+        (Setup("echomq", "hold"), Setup("dramatiq", "hold"), Setup("celery", "hold", "-c 10"), _threads("hold")),
+        has_database=True,
+        rounds=1,
+    ),
 }
 _OVERHEAD = {
     "steady-200": Scenario(
         "200 jobs per second, 4 workers",
         "steady",
-        (replace(_STEADY, server="module"), replace(_STEADY, lanes=100), *_each("steady", workers=4)),
+        (replace(_STEADY, server="module"), replace(_STEADY, lanes=100), *_each("steady", workers=4), _STEADY_THREADS),
     ),
-    "defaults": Scenario("Tasks that do nothing", "drain", _each("sync")),
+    "defaults": Scenario("Tasks that do nothing", "drain", (*_each("sync"), _threads("sync"))),
 }
 _DETAILS = {
-    "io": Scenario("Tasks that wait for 10 ms", "drain", _each("io")),
+    "wait": Scenario("Tasks that wait for 100 ms", "work", (*_real("wait"), _threads("wait")), jobs_per_core=100),
     "io-equal": Scenario(
         "Tasks that wait for 10 ms, 50 at a time",
         "drain",
-        tuple(Setup(name, "io", flags) for name, flags in _FIFTY_AT_A_TIME.items()),
+        tuple(
+            Setup(name, "io", flags, executor="thread" if name == "echomq" else "")
+            for name, flags in _FIFTY_AT_A_TIME.items()
+        ),
     ),
     "enqueue": Scenario("Enqueueing", "enqueue", _each("sync")),
     "memory": Scenario("Server memory", "memory", (*_each("sync"), *_each("sync", server="recommended")), rounds=1),
     "steady-result": Scenario(
         "200 jobs per second, 4 workers, with a return value", "steady", _each("steady", workers=4), returns_value=True
     ),
-    "idle": Scenario("Idle workers", "idle", _each("steady", workers=16), rounds=1),
+    "idle": Scenario(
+        "Idle workers",
+        "idle",
+        tuple(Setup(name, "steady", ONE_PROCESS.get(name, "default"), workers=16) for name in QUEUES),
+        rounds=1,
+    ),
     "capacity": Scenario(
         "Cost per job",
         "steady",
-        (_STEADY, replace(_STEADY, lanes=100), replace(_STEADY, lanes=100, server="module")),
+        (_STEADY_THREADS, replace(_STEADY_THREADS, lanes=100), replace(_STEADY_THREADS, lanes=100, server="module")),
         is_production=True,
     ),
 }
-_SWITCH = {
-    "switch-highlight": _with_intervals("highlight", Setup("echomq", "highlight"), jobs_per_core=300),
-    "switch-django": _with_intervals("django", Setup("echomq", "receipt"), jobs_per_core=1_200),
-    # With one process, every short job shares the interpreter with the long job.
-    "switch-neighbor": _with_intervals("neighbor", Setup("echomq", "neighbor", "--processes 1")),
-}
-SCENARIOS = _REAL | _OVERHEAD | _DETAILS | _SWITCH
+SCENARIOS = _REAL | _OVERHEAD | _DETAILS
 GROUPS = {
     "real": [*_REAL],
     "readme": [*_REAL, *_OVERHEAD],
     "published": [*_REAL, *_OVERHEAD, *_DETAILS],
-    "switch": [*_SWITCH],
 }

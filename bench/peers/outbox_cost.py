@@ -68,7 +68,7 @@ def main(postgres_url: str, url: str, outbox: str, jobs: str) -> None:
     django.setup()
     from echomq.contrib.django import app  # noqa: PLC0415 - it needs the settings
 
-    task = app.task(name="ship")(ship)
+    task = app.task(name="ship", executor="thread")(ship)
     connection_created.connect(_watch)
     with connection.cursor() as cursor:
         cursor.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public; CREATE TABLE orders (id integer)")

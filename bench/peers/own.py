@@ -1,9 +1,9 @@
 """echomq."""
 
 from echomq import EchoMQ
-from peers.workload import DIGITS, FUNCTION, LANES, URL
+from peers.workload import DIGITS, EXECUTOR, FUNCTION, LANES, URL
 
-app = EchoMQ(URL)
+app = EchoMQ(URL, task_defaults={"executor": EXECUTOR} if EXECUTOR else {})
 work = app.task(name="work")(FUNCTION)
 send = work.enqueue
 if LANES:

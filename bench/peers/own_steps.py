@@ -13,7 +13,7 @@ def increment(number: int) -> int:
     return number + 1
 
 
-@app.task(name="count")
+@app.task(name="count", executor="thread")
 def count(ctx: Context, steps: int) -> int:
     """Run the steps one after another."""
     number = 0

@@ -8,7 +8,7 @@ import time
 from echomq import EchoMQ
 from echomq.workflows import chain, group
 
-app = EchoMQ(os.environ["BENCH_URL"])
+app = EchoMQ(os.environ["BENCH_URL"], task_defaults={"executor": "thread"})
 
 
 @app.task(name="increment")

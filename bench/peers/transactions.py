@@ -54,7 +54,7 @@ def _echomq() -> System:
         return completed() >= earlier + count
 
     earlier = completed()
-    task = app.task(name="ship")(ship)
+    task = app.task(name="ship", executor="thread")(ship)
     return System(
         task.enqueue, lambda: Worker(app, options=WorkerOptions(concurrency=CONCURRENCY)).run(), has_completed
     )

@@ -7,21 +7,19 @@ that the job ran, works across threads and processes without a lock, and costs l
 import importlib
 import mmap
 import os
-import sys
 import time
 from pathlib import Path
 
 URL = os.environ["BENCH_URL"]
 TASK = os.environ["BENCH_TASK"]
+EXECUTOR = os.environ["BENCH_EXECUTOR"]
 LANES = int(os.environ["BENCH_LANES"])
 DIGITS = 8
-IO_S = 0.01
+IO_S = 0.1 if TASK == "wait" else 0.01
+HOLD_S = 3600
 STEADY_S = 0.02
 STEADY_RESULT = os.environ.get("BENCH_RESULT") or None
 LONG_JOB = 8  # The number of the long job in the `neighbor` scenario. The jobs before it run alone.
-
-if switch_ms := float(os.environ["BENCH_SWITCH_MS"]):
-    sys.setswitchinterval(switch_ms / 1000)
 
 with Path(os.environ["BENCH_TIMES"]).open("r+b") as file:
     times = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
@@ -51,6 +49,12 @@ def run_work(payload: str) -> None:
     run(payload)
 
 
+def run_and_hold(payload: str) -> None:
+    """Do real work, record its end, and keep the slot until the worker is killed."""
+    run_work(payload)
+    time.sleep(HOLD_S)
+
+
 def run_neighbor(payload: str) -> None:
     """Record how long the queries take. The long job instead computes until the last job has ended."""
     number = int(payload[:DIGITS])
@@ -67,8 +71,11 @@ if TASK == "neighbor":
     from work import highlight, queries
 
     FUNCTION = run_neighbor
+elif TASK == "hold":
+    work = importlib.import_module("work.receipt")
+    FUNCTION = run_and_hold
 elif TASK in ("highlight", "thumbnail", "receipt"):
     work = importlib.import_module(f"work.{TASK}")
     FUNCTION = run_work
 else:
-    FUNCTION = {"sync": run, "io": run_io, "steady": run_steady}[TASK]
+    FUNCTION = {"sync": run, "io": run_io, "wait": run_io, "steady": run_steady}[TASK]

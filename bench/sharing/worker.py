@@ -24,7 +24,7 @@ def run_job(tenant: str, seconds: float) -> None:
 def define_task(app: EchoMQ) -> Task[[str, float], None]:
     """Register the task that does the work."""
 
-    @app.task(name="work")
+    @app.task(name="work", executor="thread")
     def work(tenant: str, seconds: float) -> None:
         run_job(tenant, seconds)
 
@@ -34,7 +34,7 @@ def define_task(app: EchoMQ) -> Task[[str, float], None]:
 def define_fan_out(app: EchoMQ, work: Task[[str, float], None]) -> Task[[str, float, int], None]:
     """Register a task that enqueues jobs without naming their lane."""
 
-    @app.task(name="fan_out")
+    @app.task(name="fan_out", executor="thread")
     def fan_out(tenant: str, seconds: float, count: int) -> None:
         work.enqueue_many([(tenant, seconds)] * count)
 
