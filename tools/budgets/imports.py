@@ -36,7 +36,7 @@ from sitecustomize import record
 
 app = EchoMQ()
 
-@app.task
+@app.task(executor="thread")
 def ping() -> None:
     record({FIRST_JOB!r})
 """
@@ -52,6 +52,9 @@ def measure_imports() -> Breakdown:
         version = _record(directory, server.url, command, "--version")
         producer = _record(directory, server.url, sys.executable, "-c", "import tasks; tasks.ping.enqueue()")
         events = _record(directory, server.url, command, "worker", "tasks:app", "--burst")
+        (directory / "tasks.py").write_text(TASKS.replace('(executor="thread")', ""))
+        _record(directory, server.url, sys.executable, "-c", "import tasks; tasks.ping.enqueue()")
+        default = [event for _, event in _record(directory, server.url, command, "worker", "tasks:app", "--burst")]
     job_at = [event for _, event in events].index(FIRST_JOB)
     worker_pid = events[job_at][0]
     return {
@@ -59,6 +62,7 @@ def measure_imports() -> Breakdown:
         "producer": _count(module for _, module in producer),
         "supervisor": _count(module for pid, module in events[:job_at] if pid != worker_pid),
         "worker": _count(module for pid, module in events[:job_at] if pid == worker_pid),
+        "all_processes": _count(default[: default.index(FIRST_JOB)]),
     }
 
 

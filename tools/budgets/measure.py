@@ -6,7 +6,9 @@ Periodic work and the server's own timeouts add to some of the samples, so every
 """
 
 import asyncio
+import json
 import logging
+import os
 import platform
 import random
 import re
@@ -20,7 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, BinaryIO
 from unittest.mock import patch
 
 from echomq import Backoff, ConnectionOptions, EchoMQ, Worker
@@ -28,8 +30,10 @@ from echomq._utils.clock import use_sources
 from tests.support.callgrind import read_count, write_launcher
 from tests.support.connection import RawConnection
 from tests.support.servers import valkey_server
+from tools.budgets import process_task
+from tools.budgets.process_task import CALLS, DIRECTORY_VARIABLE, GATE, INLINED_SINCE_PYTHON_3_12
 
-SCENARIOS = ("plain", "result", "lanes", "failure", "removal", "backlog")
+SCENARIOS = ("plain", "result", "lanes", "failure", "removal", "backlog", "process")
 JOB_INTERVAL_S = 0.01
 ACK_DELAY_S = 0.1  # At least the time for which a worker delays acknowledgements.
 JOBS_PER_SAMPLE = 10
@@ -43,7 +47,6 @@ BACKLOGS = 4
 BACKLOG_STEP_S = 0.001
 STALL_S = 5  # After this long, the worker may be waiting for a timer, such as a backoff.
 TIMEOUT_S = 600
-INLINED_SINCE_PYTHON_3_12 = ("<listcomp>", "<dictcomp>", "<setcomp>")
 
 Breakdown = dict[str, dict[str, float]]
 """The counts per job, by metric and then by command or function."""
@@ -52,9 +55,10 @@ Breakdown = dict[str, dict[str, float]]
 class Meter:
     """Counts the server's work, and the calls of echomq's functions. Resuming a coroutine counts as a call."""
 
-    def __init__(self, client: RawConnection, dumps: Path | None) -> None:
+    def __init__(self, client: RawConnection, dumps: Path | None, process_calls: Path) -> None:
         self._client = client
         self._dumps = dumps
+        self._process_calls = process_calls
         self._calls: list[tuple[str, str]] = []
         self._producer_thread: int | None = None
 
@@ -79,9 +83,12 @@ class Meter:
         if self._dumps:
             read_count(self._client, self._dumps)
         self._calls.clear()
+        self._process_calls.write_text("")
         with profiled(self.profile):
             action()
         counts = Counter(self._calls)
+        for line in self._process_calls.read_text().splitlines():
+            counts.update((metric, name) for metric, name in json.loads(line))
         if self._dumps:
             counts["instructions", "server"] = read_count(self._client, self._dumps)
         return counts + (self._read_commands() - before)
@@ -154,16 +161,16 @@ class SteppedLoop(selectors.DefaultSelector):
 class Workload:
     """The tasks of the scenarios, and a worker that runs them."""
 
-    def __init__(self, app: EchoMQ, meter: Meter, stepper: SteppedLoop, scenario: str) -> None:
+    def __init__(self, app: EchoMQ, meter: Meter, stepper: SteppedLoop, scenario: str, gate: BinaryIO) -> None:
         self._app, self._meter, self._stepper, self._scenario = app, meter, stepper, scenario
         self._may_finish = threading.Semaphore(0)
+        self._gate = gate
         self._enqueued = 0
         options: dict[str, dict[str, Any]] = {
             "failure": {"backoff": Backoff(initial=86_400, maximum=86_400)},  # Retries follow the server's clock.
             "removal": {"max_attempts": 1},
         }
 
-        @app.task(name="send_receipt", **options.get(scenario, {}))
         def send_receipt(order_id: int) -> int | None:
             self._may_finish.acquire(timeout=TIMEOUT_S)  # The thread would otherwise race with the event loop.
             if scenario in ("failure", "removal"):
@@ -174,8 +181,13 @@ class Workload:
         async def count_visit(page_id: int) -> None:
             """It is async, because the batches of threads would depend on the system's scheduler."""
 
-        self._task, self._backlog_task = send_receipt, count_visit
+        if scenario == "process":
+            self._task = app.task(name="send_receipt")(process_task.send_receipt.definition.function)
+        else:
+            self._task = app.task(name="send_receipt", executor="thread", **options.get(scenario, {}))(send_receipt)
+        self._backlog_task = count_visit
         self.worker = Worker(app)
+        self.worker._prefers_task_processes = scenario == "process"  # noqa: SLF001 - as under `echomq worker`
 
     def measure(self) -> Breakdown:
         """Return the scenario's counts. The worker must be waiting for jobs."""
@@ -195,7 +207,7 @@ class Workload:
 
     @property
     def _delays_acks(self) -> bool:
-        return self._scenario in ("plain", "lanes")
+        return self._scenario in ("plain", "lanes", "process")
 
     def _run_jobs(self, count: int = JOBS_PER_SAMPLE) -> None:
         for number in range(count):
@@ -204,7 +216,10 @@ class Workload:
                 task.enqueue(123456)
             self._enqueued += 1
             self._stepper.run_until(lambda: self.worker.running == 1)
-            self._may_finish.release()
+            if self._scenario == "process":
+                self._gate.write(b"1")
+            else:
+                self._may_finish.release()
             self._stepper.run_until(lambda: self.worker.running == 0)
             self._stepper.advance(JOB_INTERVAL_S)
             if not self._delays_acks:
@@ -263,7 +278,7 @@ def summarize(samples: Sequence[Counter[tuple[str, str]]], jobs: int) -> Breakdo
     return breakdown
 
 
-def measure_scenario(url: str, client: RawConnection, meter: Meter, scenario: str) -> Breakdown:
+def measure_scenario(url: str, client: RawConnection, meter: Meter, scenario: str, gate: BinaryIO) -> Breakdown:
     """Run one scenario on an empty server, with a new application and worker."""
     client.execute("FLUSHALL", "SYNC")
     stepper = SteppedLoop()
@@ -271,10 +286,11 @@ def measure_scenario(url: str, client: RawConnection, meter: Meter, scenario: st
     with (
         closing(stepper.loop),
         patch("time.monotonic", lambda: stepper.now_s),
+        patch("echomq.wiring.worker.locate_app", lambda _: f"{process_task.__name__}:app"),
         use_sources(time, random.Random(0)),
         EchoMQ(url, connection=connection, environ={}) as app,
     ):
-        workload = Workload(app, meter, stepper, scenario)
+        workload = Workload(app, meter, stepper, scenario, gate)
         run = stepper.loop.create_task(workload.worker.arun())
         stepper.run_until(lambda: run.done() or "\nblocked_clients:0" not in read_info(client, "clients"))
         assert not run.done(), run.result()
@@ -293,17 +309,20 @@ def measure(scenarios: Sequence[str], *, use_callgrind: bool) -> tuple[str, dict
     settings = ("--hz", "1", "--slowlog-log-slower-than", "-1")
     with tempfile.TemporaryDirectory(prefix="emq-") as directory:
         dumps = Path(directory) if use_callgrind else None
+        os.mkfifo(Path(directory, GATE))
         with (
             valkey_server(
                 *settings, binary=write_launcher(dumps) if dumps else "", start_timeout_s=TIMEOUT_S
             ) as server,
             RawConnection(server.unix_path) as client,
+            Path(directory, GATE).open("r+b", buffering=0) as gate,
+            patch.dict(os.environ, {DIRECTORY_VARIABLE: directory}),
         ):
             client.execute("DEBUG", "PAUSE-CRON", 1)  # Its cost depends on how long the run takes.
             client.execute("CONFIG", "SET", "busy-reply-threshold", TIMEOUT_S * 1000)
             name, version = re.findall(r"(redis|valkey)_version:(\S+)", read_info(client, "server"))[-1]
-            meter = Meter(client, dumps)
+            meter = Meter(client, dumps, Path(directory, CALLS))
             threading.setprofile(meter.profile)
-            counts = {scenario: measure_scenario(server.url, client, meter, scenario) for scenario in scenarios}
+            counts = {scenario: measure_scenario(server.url, client, meter, scenario, gate) for scenario in scenarios}
             threading.setprofile(None)
             return f"{name} {version} on {platform.machine()}", counts

@@ -1,0 +1,40 @@
+"""The part of the `process` scenario that runs in the task process: the task, and the counting of its calls."""
+
+import json
+import os
+import sys
+from pathlib import Path
+from types import FrameType
+
+from echomq import EchoMQ
+
+DIRECTORY_VARIABLE = "BUDGETS_DIRECTORY"
+GATE, CALLS = "gate", "calls"
+INLINED_SINCE_PYTHON_3_12 = ("<listcomp>", "<dictcomp>", "<setcomp>")
+SYSTEM_FUNCTIONS = ("posix.", "resource.", "_signal.set", "_signal.signal", "_signal.pthread", "socket.", "poll.")
+
+app = EchoMQ()
+_calls: list[tuple[str, str]] = []
+
+
+@app.task(name="send_receipt")
+def send_receipt(order_id: int) -> None:
+    """Report the calls since the previous job. Then wait at the gate, or the result would race with the event loop."""
+    directory = Path(os.environ[DIRECTORY_VARIABLE])
+    with (directory / CALLS).open("a") as file:
+        print(json.dumps(_calls), file=file)
+    _calls.clear()
+    sys.setprofile(_profile)
+    with (directory / GATE).open("rb", buffering=0) as gate:
+        gate.read(1)
+
+
+def _profile(frame: FrameType, event: str, function: object) -> None:
+    if not (module := frame.f_globals.get("__name__", "")).startswith("echomq."):
+        return
+    if event == "call" and frame.f_code.co_name not in INLINED_SINCE_PYTHON_3_12:
+        _calls.append(("process_calls", f"{module}:{frame.f_code.co_qualname}"))
+    elif event == "c_call":
+        name = ".".join(filter(None, (function.__module__, getattr(function, "__qualname__", ""))))
+        if name.startswith(SYSTEM_FUNCTIONS):
+            _calls.append(("system_calls", name))
