@@ -4,9 +4,10 @@ A child that is forked while another thread is importing a module waits forever 
 process completes its deferred imports before it forks, which also lets the children of a preforking server share them.
 """
 
+import contextlib
 import logging  # noqa: F401 - see `register_at_fork` below
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -19,6 +20,16 @@ _deferred: list[str] = []
 def import_before_fork(name: str) -> None:
     """Make a deferred import of the module `name` safe in a process that has threads and forks."""
     _deferred.append(name)
+
+
+@contextlib.contextmanager
+def skip_deferred_imports() -> Iterator[None]:
+    """Fork without completing the deferred imports. Only safe in a process that has no other thread."""
+    names, _deferred[:] = _deferred.copy(), []
+    try:
+        yield
+    finally:
+        _deferred.extend(names)
 
 
 def _import_deferred() -> None:

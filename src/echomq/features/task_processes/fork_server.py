@@ -1,9 +1,11 @@
-"""The fork server of `--preload`, which creates processes that already have the application imported.
+"""A fork server, which creates processes that already have its modules imported.
 
-The server is a copy of the first worker process, made just after the import. It forks the other worker processes for
-the supervisor, and the task processes for all worker processes. A running worker process cannot safely fork by itself,
-because its threads may hold locks and its connections would be shared. The server has its own session, and exits when
-all of its clients and forks have exited.
+With `--preload`, the server is a copy of the first worker process, made just after the import. It forks the other
+worker processes for the supervisor, and the task processes for all worker processes. Without that flag, each worker
+process has a server of its own that lacks the application (`template.py`).
+
+A running worker process cannot safely fork by itself, because its threads may hold locks and its connections would be
+shared. The server has its own session, and exits when all of its clients and forks have exited.
 
 A `ForkClient` sends a request with the kind of process and the sender's process index, together with the new process's
 file descriptors. The last descriptor is a *status socket*, on which the client receives two messages:
@@ -16,6 +18,7 @@ file descriptors. The last descriptor is a *status socket*, on which the client 
 import asyncio
 import atexit
 import contextlib
+import math
 import os
 import selectors
 import signal
@@ -27,7 +30,7 @@ import threading
 import traceback
 import weakref
 from collections.abc import Iterator, Sequence
-from typing import IO, Final, NamedTuple, NoReturn, Protocol
+from typing import IO, Final, NamedTuple, Protocol
 
 import psutil
 
@@ -43,11 +46,13 @@ from echomq.features.task_processes.subprocesses import (
 
 UNKNOWN_RETURNCODE: Final = 256
 """Stands for the return code of a process that is running, or that has outlived the server."""
+WORKER, TASK_PROCESS = b"w", b"t"
+REPLY_TIMEOUT_S: Final = 5.0
+"""How long a server may take for work that does not depend on the application, before it counts as hung."""
 
 _REQUEST: Final = struct.Struct("cH")  # The kind of process, and the index of the worker process that asks for it.
 _STATUS: Final = struct.Struct("ii")  # The pid and the return code.
-_WORKER, _TASK_PROCESS = b"w", b"t"
-_MAX_FDS_PER_REQUEST: Final = 4
+_MAX_FDS_PER_REQUEST: Final = 6
 _FORK_TIMEOUT_S: Final = 60.0
 _POLL_INTERVAL_S: Final = 0.005
 
@@ -59,19 +64,28 @@ class _ForkedProcess:
         self.pid = pid
         self.returncode: int | None = None
         self._status = status
+        self._reported_by = math.inf
 
     def poll(self) -> int | None:
-        if self.returncode is None:
-            with contextlib.suppress(BlockingIOError):
-                if data := self._status.recv(_STATUS.size):
-                    self.returncode = _STATUS.unpack(data)[1]
-                # The socket has closed without a return code, so the server has died. Check the process directly.
-                elif _is_running(self.pid):
-                    return None
-                else:
-                    kill_session(self.pid)
-                    self.returncode = UNKNOWN_RETURNCODE
-                self._status.close()
+        if self.returncode is not None:
+            return self.returncode
+        try:
+            data = self._status.recv(_STATUS.size)
+        except BlockingIOError:
+            data = None
+        if data:
+            self.returncode = _STATUS.unpack(data)[1]
+        elif _is_running(self.pid):
+            return None
+        else:
+            # A server that has died has closed the socket. One that hangs must not keep the process from ending.
+            now = SYSTEM_CLOCK.monotonic()
+            self._reported_by = min(self._reported_by, now + REPLY_TIMEOUT_S)
+            if data is None and now < self._reported_by:
+                return None
+            kill_session(self.pid)
+            self.returncode = UNKNOWN_RETURNCODE
+        self._status.close()
         return self.returncode
 
     def wait(self, timeout: float = _FORK_TIMEOUT_S) -> int:
@@ -105,7 +119,10 @@ class ForkClient:
 
     Attributes:
         socket: The end of the socket pair that all clients share.
+        has_application: Whether the forks inherit the application, instead of importing it.
     """
+
+    has_application = True
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
@@ -114,15 +131,17 @@ class ForkClient:
 
     async def fork_worker(self) -> ForkedChild | None:
         """Start a worker process. The result and the errors are as for `fork_task_process`."""
-        return await self._fork(_WORKER, [])
+        return await self._fork(WORKER, [], _FORK_TIMEOUT_S)
 
-    async def fork_task_process(self, flags_fd: int) -> ForkedChild | None:
+    async def fork_task_process(self, flags_fd: int, cwd: str | None = None) -> ForkedChild | None:
         """Start a task process. Return None if the server is gone or cannot fork.
+
+        A fork that has the application stays in the directory of the import, and so ignores `cwd`.
 
         Raises:
             OSError: The system is out of resources. `TimeoutError` means that the server has not replied.
         """
-        return await self._fork(_TASK_PROCESS, [flags_fd])
+        return await self._fork(TASK_PROCESS, [flags_fd], _FORK_TIMEOUT_S)
 
     async def wait_exited(self) -> None:
         """Wait until the server has died. It never writes to this socket, so the read only ends when it is gone."""
@@ -133,7 +152,7 @@ class ForkClient:
         """Let the server exit, once no other client needs it."""
         self.socket.close()
 
-    async def _fork(self, kind: bytes, extra_fds: list[int]) -> ForkedChild | None:
+    async def _fork(self, kind: bytes, extra_fds: list[int], timeout_s: float) -> ForkedChild | None:
         async with self._lock:
             if self.socket.fileno() < 0:
                 return None
@@ -149,7 +168,7 @@ class ForkClient:
                     on_failure.enter_context(status).settimeout(0)
                     request = _REQUEST.pack(kind, get_process_index())
                     socket.send_fds(self.socket, [request], [*fds.values(), *extra_fds, child_status.fileno()])
-                async with asyncio.timeout(_FORK_TIMEOUT_S):
+                async with asyncio.timeout(timeout_s):
                     data = await asyncio.get_running_loop().sock_recv(status, _STATUS.size)
                 pid, returncode = _STATUS.unpack(data) if data else (0, 0)
                 if returncode == UNKNOWN_RETURNCODE:
@@ -183,23 +202,41 @@ def start_fork_server(requests_fd: int, close_fds: Sequence[int], entry_points: 
     files.flush_before_fork()
     with socket.socket(fileno=requests_fd) as requests, block_signals():  # The server never unblocks them.
         if not (pid := os.fork()):
-            with _exit_afterwards():
-                os.setsid()
-                for fd in close_fds:
-                    os.close(fd)
-                _Server(requests, entry_points, files).serve()
-    _forget_finalizers()
+            with _exit_on_error():
+                fork = serve_forks(requests, close_fds)
+                code = (entry_points.run_worker if fork.kind == WORKER else entry_points.run_task_process)(*fork.fds)
+                # Exit as the interpreter does, but without destroying the modules and their objects. With scikit-learn
+                # imported, that takes half a second, which `--max-jobs-per-child 1` would spend on every job.
+                with print_errors():
+                    threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing
+                atexit._run_exitfuncs()  # noqa: SLF001 - as in multiprocessing
+                files.flush_at_exit()
+                os._exit(code)
+    forget_finalizers()
     return pid
+
+
+class ForkRequest(NamedTuple):
+    """The kind of process that a client has asked for, and the file descriptors for that process."""
+
+    kind: bytes
+    fds: list[int]
+
+
+def serve_forks(requests: socket.socket, close_fds: Sequence[int]) -> ForkRequest:
+    """Turn this process into the server. Only the forks return, each with its request."""
+    os.setsid()
+    for fd in close_fds:
+        os.close(fd)
+    return _Server(requests).serve()
 
 
 class _Server:
     """The state of the server's process."""
 
-    def __init__(self, requests: socket.socket, entry_points: EntryPoints, files: OpenFiles) -> None:
-        self._files = files
+    def __init__(self, requests: socket.socket) -> None:
         self._requests = requests
         requests.settimeout(None)  # The application may have set a default.
-        self._entry_points = entry_points
         self._forks: dict[int, tuple[bytes, int]] = {}  # The kind and the status socket, by pid.
         self._wakeup_fds = os.pipe()
         os.set_blocking(self._wakeup_fds[1], False)
@@ -210,8 +247,8 @@ class _Server:
             signum: signal.signal(signum, lambda *_: None) for signum in (signal.SIGCHLD, signal.SIGPIPE)
         }
 
-    def serve(self) -> None:
-        """Fork and reap processes until no client and no fork is left."""
+    def serve(self) -> ForkRequest:
+        """Fork and reap processes, and exit when no client and no fork is left. Returns in each fork."""
         selector = selectors.PollSelector()  # It has no descriptor for the forks to inherit.
         for fd in (self._requests.fileno(), self._wakeup_fds[0]):
             selector.register(fd, selectors.EVENT_READ)
@@ -224,58 +261,54 @@ class _Server:
                 request, fds, *_ = socket.recv_fds(self._requests, _REQUEST.size, _MAX_FDS_PER_REQUEST)
                 if request:
                     kind, index = _REQUEST.unpack(request)
-                    self._fork(kind, index, fds)
+                    if self._fork(kind, index, fds):
+                        return ForkRequest(kind, fds)
                 else:  # All clients have closed the socket.
                     selector.unregister(key.fd)
-        weakref.finalize._exitfunc()  # type: ignore[attr-defined]  # noqa: SLF001 - see `_forget_finalizers`
+        weakref.finalize._exitfunc()  # type: ignore[attr-defined]  # noqa: SLF001 - see `forget_finalizers`
+        os._exit(0)
 
-    def _fork(self, kind: bytes, index: int, fds: list[int]) -> None:
+    def _fork(self, kind: bytes, index: int, fds: list[int]) -> bool:
+        """Return True in the fork."""
         # If the fork fails, the status socket is closed below, which tells the client.
         with contextlib.suppress(OSError):
             if not (pid := os.fork()):
-                with _exit_afterwards():
-                    if kind == _TASK_PROCESS:  # A worker process gets its index from the supervisor.
+                with _exit_on_error():
+                    self._detach_fork(fds.pop())
+                    if kind == TASK_PROCESS:  # A worker process gets its index from the supervisor.
                         set_process_index(index)
-                    self._run_fork(kind, fds)
+                return True
             self._forks[pid] = kind, fds.pop()
         for fd in fds:
             os.close(fd)
+        return False
 
     def _reap(self) -> None:
         for pid in list(self._forks):
             reaped, status = os.waitpid(pid, os.WNOHANG)
             if reaped:
                 kind, status_fd = self._forks.pop(pid)
-                if kind == _TASK_PROCESS:
+                if kind == TASK_PROCESS:
                     # Kill the programs that the task has left behind. The worker cannot do that safely, because the pid
                     # may belong to another process by the time that it notices the exit.
                     kill_session(pid)
                 _report(status_fd, pid, os.waitstatus_to_exitcode(status))
 
-    def _run_fork(self, kind: bytes, fds: list[int]) -> NoReturn:
+    def _detach_fork(self, own_status_fd: int) -> None:
         os.setsid()
-        _report(fds.pop(), os.getpid(), UNKNOWN_RETURNCODE)
+        _report(own_status_fd, os.getpid(), UNKNOWN_RETURNCODE)
         signal.set_wakeup_fd(-1)
         for signum, handler in self._app_handlers.items():
             signal.signal(signum, handler or signal.SIG_DFL)
         for fd in (self._requests.detach(), *self._wakeup_fds, *(status_fd for _, status_fd in self._forks.values())):
             os.close(fd)
-        _forget_finalizers()
+        forget_finalizers()
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
             # Python reseeds `random` after a fork, but NumPy would produce the same numbers in every process.
             numpy_random.seed()
-        run = self._entry_points.run_worker if kind == _WORKER else self._entry_points.run_task_process
-        code = run(*fds)
-        # Exit as the interpreter does, but without destroying the modules and their objects. With scikit-learn
-        # imported, that takes half a second, which `--max-jobs-per-child 1` would spend on every job.
-        with print_errors():
-            threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing
-        atexit._run_exitfuncs()  # noqa: SLF001 - as in multiprocessing
-        self._files.flush_at_exit()
-        os._exit(code)
 
 
-def _forget_finalizers() -> None:
+def forget_finalizers() -> None:
     """Keep this process from running the `weakref.finalize` callbacks that the import has registered.
 
     Such a callback may delete a temporary directory that the other processes still use. The server exits last, so only
@@ -285,11 +318,10 @@ def _forget_finalizers() -> None:
 
 
 @contextlib.contextmanager
-def _exit_afterwards() -> Iterator[None]:
-    """Keep a fork from returning into its parent's code."""
+def _exit_on_error() -> Iterator[None]:
+    """Keep a fork from raising into its parent's code."""
     try:
         yield
-        os._exit(0)
     except BaseException:
         try:
             traceback.print_exc()

@@ -11,7 +11,8 @@ shared memory, the `JobTable`. To *drain* is to fetch no more jobs, finish the r
 job that may have crashed a process, and therefore runs alone. *Siblings* are the supervisor's other worker processes.
 
 With `--preload`, the first process forks a *fork server* after the import. Later worker processes and all task
-processes are forks of that server, and start in `_Preloaded` instead of `main`.
+processes are forks of that server, and start in `_Preloaded` instead of `main`. Otherwise the task
+processes are forks of a *template*, which this process forks before step 1.
 """
 
 import asyncio
@@ -46,6 +47,7 @@ from echomq.app import EchoMQ, state_of
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.engine.session.connections import mark_worker_process
+from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.isolation import Isolation, SupervisedCommand, join_command
 from echomq.engine.worker.execution.programs import PROGRAMS
@@ -56,6 +58,7 @@ from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import Siblings, SiblingTable
 from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError, ValidationError
+from echomq.features.task_processes import process_main
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.features.task_processes.fork_server import ForkClient, start_fork_server
 from echomq.features.task_processes.open_files import flush_all_files
@@ -65,6 +68,7 @@ from echomq.features.task_processes.subprocesses import (
     kill_on_hangup,
     set_process_index,
 )
+from echomq.features.task_processes.template import Template, start_template
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
@@ -122,6 +126,7 @@ class _Import(NamedTuple):
     app: EchoMQ
     seconds: float
     fork_server_pid: int | None = None
+    template: Template | None = None
 
 
 def main(socket_fd: int, liveness_fd: int) -> int:
@@ -132,9 +137,14 @@ def main(socket_fd: int, liveness_fd: int) -> int:
         liveness_fd: The pipe for `exit_with_parent`.
     """
     preload_sources()  # Read the Lua scripts now, while the supervisor is still starting.
+    template = start_template([socket_fd, liveness_fd])
     if (start := _receive_start(socket_fd, liveness_fd)) is None:
         return WorkerExitCode.FAILED
     config = start.assignment.config
+    if template is not None:
+        template.app_target = config.app
+        if config.preload:
+            template.close()
     explain_breakpoints()
     handle_signals(CONTROL_SIGNALS, ignore_signal)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # There is nothing to finish while the application is loading.
@@ -149,7 +159,7 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     imported: _Import | BaseException
     try:
         app = load_app(config.app)
-        imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at)
+        imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, template=template)
         if config.preload:
             # Check before the fork too, because the fork server could not run with monkey patches either.
             _exit_if_patched(start)
@@ -157,7 +167,11 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     except BaseException as error:
         imported = error
     _exit_if_patched(start)
-    return _run(start, imported)
+    try:
+        return _run(start, imported)
+    finally:
+        if template is not None:
+            template.close()
 
 
 def _exit_if_patched(start: _Start) -> None:
@@ -232,8 +246,6 @@ class _Preloaded(NamedTuple):
             return WorkerExitCode.FAILED
 
     def run_task_process(self, socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
-        from echomq.features.task_processes import process_main  # noqa: PLC0415 - worker processes do not need it
-
         # The hook would configure logging again, and so undo the application's setup, which the fork has inherited.
         os.environ.pop(SETUP_HOOK_VARIABLE, None)
         process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=self.target)
@@ -285,12 +297,15 @@ class _WorkerProcess:
         self._siblings = Siblings(SiblingTable(start.files.siblings), start.assignment.position)
         self._supervisor_pid = start.assignment.supervisor_pid
         self._queues = select_queues(self._app, config.queues)
+        self._template = imported.template
+        if self._template is not None and not self._needs_task_processes():
+            self._template.close()
         self._command = SupervisedCommand(start.files.lock, self._table)
         self._isolation = Isolation(self._command)
         supervision = Supervision(
             self._table,
             config.app,
-            fork_server,
+            fork_server or self._template,
             imported.seconds,
             on_started=self._report_ready,
             on_stuck=self._retire_when_replaced,
@@ -307,6 +322,11 @@ class _WorkerProcess:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._handed_over = asyncio.Event()
         self._has_reported = False
+
+    def _needs_task_processes(self) -> bool:
+        tasks = [task.definition for task in self._app.registry if task.definition.queue in self._queues]
+        has_pool = self._config.processes is None
+        return any(task.kind is TaskKind.PROCESS or (task.is_exclusive and has_pool) for task in tasks)
 
     def run(self) -> WorkerExitCode:
         self._timer.limit_worker_shutdown(self._worker, self._config)
@@ -344,6 +364,8 @@ class _WorkerProcess:
             monitors.append(stop_when_idle(self._app, self._worker, self._reason))
         if self._fork_server is not None:
             monitors.append(self._watch_fork_server(self._fork_server))
+        if self._template is not None:
+            monitors.append(self._template.watch())
         return monitors
 
     async def _watch_fork_server(self, server: ForkClient) -> None:
