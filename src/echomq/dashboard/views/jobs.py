@@ -192,7 +192,7 @@ async def _cancel_job(request: Request, form: FormData) -> ActionResult:
     if isinstance(verdict, Cancelled):
         return _changed(request, jobs, f"Cancelled job {job_id}. It will not run.", state="pending")
     if isinstance(verdict, CancelRequested):
-        return _changed(request, jobs, f"Asked the worker to stop job {job_id}. It is cancelled once it has stopped.")
+        return _changed(request, jobs, f"Asked the worker to stop job {job_id}. It may still finish and complete.")
     return _no_effect(request, jobs, verdict)
 
 

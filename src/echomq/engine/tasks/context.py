@@ -382,8 +382,8 @@ class Context:
         """The reason the task should stop now, or None if it can continue.
 
         Set when the job is cancelled, times out or loses its lease, and when the worker's shutdown timeout expires.
-        The task also receives an exception, unless it runs in a thread and is not `interruptible`. Such a task only
-        gets an exception for its timeout or before `echomq worker` exits, and otherwise has to check this property.
+        A `def` task is only interrupted for its timeout and before `echomq worker` exits, unless it is `interruptible`
+        or has `executor="process"`. It otherwise stops at its next step or item, or when it checks this property.
 
         Once a task has read a reason here, its attempt counts as interrupted, whatever the task returns.
         """
@@ -487,6 +487,8 @@ class Context:
         Raises:
             InvalidOptionError: `value` is not JSON-serializable.
             EchoMQError: The checkpoint could not be stored.
+            asyncio.CancelledError: The checkpoint was saved, but the job has been cancelled. It is not raised in a
+                step, or once the task has noticed the cancellation.
         """
         self._backend.checkpoint(self._job, _encode_checkpoint(value))
 

@@ -401,7 +401,7 @@ def _cancellation(status: JobStatus) -> Iterator[WaitReason]:
     if status.journal.outstanding or status.journal.unsettled:
         hint = "it finishes any step that it has begun and runs its undos, and is then cancelled"
     elif status.state is JobState.ACTIVE:
-        hint = "it stays active until its function returns; a thread must check `ctx.cancelled` or be `interruptible`"
+        hint = "it stops at its next step, checkpoint or check of `ctx.cancelled`, and completes if it finishes first"
     yield WaitReason("cancelling", f"cancellation requested{detail}", hint)
 
 

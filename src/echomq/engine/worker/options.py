@@ -81,7 +81,7 @@ class WorkerOptions:
         result_ttl: How long the results of raw handlers are stored. None stores no results.
         shutdown_timeout: How long running jobs may continue after `Worker.stop` before they are cancelled and released.
             None waits until they finish, or until `Worker.stop` is called again.
-        cancel_timeout: How long a handler may take to exit after a cancellation or `shutdown_timeout`, or after a
+        cancel_timeout: How long a handler may take to exit after it has been interrupted, including by its
             timeout if the task has no `hard_timeout`. A task process is then killed.
         maintenance_interval: How often a busy worker checks for expired leases, due jobs and changed schedules.
         cleanup_interval: How often to check for dead jobs and unused unique keys to delete.

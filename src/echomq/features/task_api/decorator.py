@@ -66,7 +66,7 @@ class TaskDecorator:
             process: it gets a task process if the worker has them, and otherwise runs alone in the worker process.
             "thread" declares the function thread-safe, so that its jobs share the worker process. "process" always
             uses a task process, enters no lifespans, and is interrupted whenever its job has to stop.
-        interruptible: Whether a task in a thread gets `asyncio.CancelledError` when its job is cancelled, outlasts a
+        interruptible: Whether a `def` task gets `asyncio.CancelledError` at once when its job is cancelled, outlasts a
             shutdown or loses its lease, as async and process tasks always do. Defaults to False, because the exception
             can arrive between any two of the task's calls. Before `echomq worker` exits, it interrupts every task.
         on_commit: Whether to wait for the current database transaction before sending a job. It is read by middleware,

@@ -172,8 +172,8 @@ def cancel(
 ) -> None:
     """Cancel jobs.
 
-    A waiting job is cancelled at once, and an active one when its worker has stopped it. A job with durable steps is
-    cancelled after a worker has run its undos.
+    A waiting job is cancelled at once, and an active one when its worker has stopped it. An active job that
+    finishes anyway is completed. A job with durable steps is cancelled after a worker has run its undos.
     """
     with open_app(url, namespace) as app:
         if _is_one_job(jobs) and not dry_run:
@@ -349,7 +349,8 @@ def _print_result(app: EchoMQ, request: BulkRequest, result: BulkProgress, *, dr
     record = _to_record(request, result, dry_run=dry_run, json=json)
     print_record(record | {"skipped": result.skipped if json else skipped or None}, json=json)
     if result.stop_requested:
-        notice(f"requested a stop of {pluralize(result.stop_requested, 'job')}; each is cancelled once it has stopped")
+        jobs = pluralize(result.stop_requested, "job")
+        notice(f"requested a stop of {jobs}; each is cancelled once it has stopped, unless it finishes first")
     if result.window:
         notice(f"ages move with the clock; to act on the period that was counted, replace them with `{result.window}`")
     # If the user named jobs by id, a skipped job fails the command. With a filter, skipped jobs are expected. The
@@ -403,7 +404,8 @@ def _cancel_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reason: str, json: bo
         case Cancelled():
             status, detail = "cancelled", "the job will not run"
         case CancelRequested():
-            status, detail = "requested", "the job has started; it is cancelled once it has stopped and run any undos"
+            detail = "the job has started; unless it finishes, it is cancelled once it has stopped and run any undos"
+            status = "requested"
         case AlreadyDead() | Gone() if get_state(jobs, job_id) is JobState.CANCELLED:
             raise CommandError(f"job {job_id} is already cancelled")
         case AlreadyDead():
