@@ -16,7 +16,8 @@ from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
 from echomq._utils.error_guard import ErrorGuard
 from echomq._utils.redaction import redact_for_log
 from echomq.engine.tasks.message import check_headers
-from echomq.engine.tasks.retry import Suspend, find_control_flow
+from echomq.engine.tasks.middleware import accepts_copy
+from echomq.engine.tasks.retry import Suspend, find_control_flow, unwrap_step_error
 from echomq.errors import InvalidOptionError, JobTimeoutError
 from echomq.tasks import Context, EnqueueRequest, Fail, Middleware, Retry, Snooze
 
@@ -25,7 +26,7 @@ __all__ = ["OpenTelemetryMiddleware"]
 # Marks a failure that a span already describes, so that `on_failure` adds no second span. The mark is set in
 # `ctx.state` and on the exception. If the task runs in a child process, only the exception returns to the worker.
 _TRACED: Final = "echomq_traced"
-# A child process that runs tasks has three seconds to exit, so the flush must end sooner.
+# A child process that runs tasks has five seconds to exit, so the flush must end sooner.
 _FLUSH_TIMEOUT_MS: Final = 2_500
 
 _guard: Final = ErrorGuard("OpenTelemetry")
@@ -116,15 +117,18 @@ class OpenTelemetryMiddleware(Middleware):
             try:
                 yield
             except BaseException as error:
-                ctx.state[_TRACED] = vars(error)[_TRACED] = True
+                reported = unwrap_step_error(error)  # This is what the hooks receive.
+                ctx.state[_TRACED] = vars(error if reported is None else reported)[_TRACED] = True
                 _record_outcome(span, ctx, error)
                 raise
             _record_outcome(span, ctx, None)
 
+    @accepts_copy
     async def on_retry(self, ctx: Context, error: BaseException) -> None:
         """Trace a failure that `around` did not see. See `on_failure`."""
         await self.on_failure(ctx, error)
 
+    @accepts_copy
     async def on_failure(self, ctx: Context, error: BaseException) -> None:
         """Add a span for a failure that `around` did not see, such as a killed process or an invalid payload."""
         if not (ctx.state.get(_TRACED) or vars(error).get(_TRACED)):

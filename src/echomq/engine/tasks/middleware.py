@@ -35,6 +35,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.notices.records import DiscardReason, Subscription
 
 R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
 
 _ThreadAdapter = Callable[[Callable[..., Any]], Callable[..., Coroutine[Any, Any, Any]]]
 
@@ -53,6 +54,7 @@ _HOOK_PARAMETERS: Final = {
 }
 # The hooks that can run in the thread or event loop of the code that enqueues a job.
 _CALLER_HOOKS: Final = ("on_enqueue", "around_send", "on_discard")
+_ACCEPTS_COPY: Final = "__echomq_accepts_copy__"
 _MAY_BE_ASYNC: Final = frozenset({"on_success", "on_retry", "on_failure"})
 
 _log: Final = logging.getLogger("echomq.middleware")
@@ -246,8 +248,8 @@ class Middleware:
 
         Args:
             ctx: The context of the last attempt.
-            result: The task's return value, even if it is not stored. For a process task it is a decoded copy, or None
-                if it cannot be serialized. For a batch task it is the result of the job's item.
+            result: The task's return value, even if it is not stored. With `executor="process"` it is a decoded copy,
+                or None if it cannot be serialized. For a batch task it is the result of the job's item.
         """
         return None
 
@@ -258,12 +260,13 @@ class Middleware:
     def on_failure(self, ctx: Context, error: BaseException) -> Awaitable[None] | None:
         """Run after a job has been dead-lettered, unless it was cancelled or has expired without a failure.
 
-        Runs in the worker process: in a thread, or on the event loop if it is `async def`. Exceptions are logged.
+        Runs in a thread, or on an event loop if it is `async def`. Exceptions are logged. It runs in the process that
+        ran the task, except with `executor="process"` or if that process has died.
 
         Args:
             ctx: The context of the last attempt.
-            error: The exception that ended the attempt. For a process task it is a copy. If there was none, because the
-                job was cut off or its retry has expired, it is a `JobFailedError`.
+            error: The exception that ended the attempt. With `executor="process"` it is a copy. If there was none,
+                because the job was cut off or its retry has expired, it is a `JobFailedError`.
         """
         return None
 
@@ -523,6 +526,17 @@ class MiddlewareStack:
             if not middleware.skips_schedules
             and (_overrides(middleware, "on_enqueue") or _overrides(middleware, "around_send"))
         ]
+
+
+def accepts_copy(hook: F) -> F:
+    """Mark an outcome hook of echomq's own that can run in the worker process, so that no task process waits for it."""
+    vars(hook)[_ACCEPTS_COPY] = True
+    return hook
+
+
+def needs_original(hook: Callable[..., Any]) -> bool:
+    """Return whether an outcome hook has to run in the process that has the attempt's exception, result and state."""
+    return not hasattr(hook, _ACCEPTS_COPY)
 
 
 def id_of(message: Message[Any]) -> JobId:

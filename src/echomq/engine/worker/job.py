@@ -158,7 +158,7 @@ class Attachment:
         """After the handler has exited, return and forget the exceptions that the feature has kept."""
         return []
 
-    # The acknowledgement. Both methods are called again if the acknowledgement has to be sent again.
+    # The acknowledgement. The first two methods are called again if the acknowledgement has to be sent again.
 
     async def before_ack(self) -> bool:
         """Store what must reach the server before the acknowledgement, and return whether that may now be sent."""
@@ -166,6 +166,9 @@ class Attachment:
 
     def after_ack(self, job: "ActiveJob", action: AckAction) -> None:
         """React to an acknowledgement that was sent, whether or not the server has accepted it."""
+
+    def after_verdict(self, job: "ActiveJob") -> None:
+        """React to the server's answer, or to the loss of the lease. Called once, after any hooks were dispatched."""
 
 
 class EarlierAttempts(NamedTuple):

@@ -303,6 +303,13 @@ def report_dead_job(_context: object, error: BaseException) -> None:
         vars(error).pop(REPORTED_ATTRIBUTE, None)
 
 
+def flush() -> None:
+    """Wait briefly until the events so far have been sent. Does nothing if Sentry is not initialized."""
+    if is_initialized():
+        with _guard:
+            sys.modules[SDK_MODULE].flush()
+
+
 def _may_send_local_variables(error: BaseException) -> bool:
     """Return False if the variables may hold another job's data."""
     job, is_shared = CURRENT_JOB.get(), vars(error).get(_OWNER_ATTRIBUTE, "") is None

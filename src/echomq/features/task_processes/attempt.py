@@ -7,7 +7,10 @@ import signal
 import sys
 import threading
 from contextvars import copy_context
+from functools import partial
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.interrupts import is_any_thread_committing
@@ -15,12 +18,12 @@ from echomq._utils.remote_errors import ExceptionInfo, capture_exception
 from echomq._utils.signals import CONTROL_SIGNALS
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.retry import Backoff, unwrap_step_error
-from echomq.engine.worker.attempt.outcome import ReleaseAction, action_for_error
+from echomq.engine.worker.attempt.outcome import ReleaseAction, RetryDefaults, action_for_error
 from echomq.engine.worker.attempt.state import Event, StopReason
 from echomq.engine.worker.execution.ambient import copy_decimal_context
 from echomq.engine.worker.execution.programs import has_zombie, reaped_usage
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
-from echomq.engine.worker.sentry import enter_scope
+from echomq.engine.worker.sentry import SDK_MODULE, enter_scope, record_failure
 from echomq.engine.worker.tracebacks import clear_locals, user_traceback
 from echomq.errors import InvalidResultError, JobTimeoutError
 from echomq.features.task_api.task import backend_of
@@ -54,40 +57,72 @@ def run_attempt(request: RunRequest, channel: WorkerChannel, tasks: TaskCache) -
     """Run one attempt. If the task raises, choose what the worker should do with the job, such as a retry."""
     # Later jobs see the context variables that the imports have set, but not those of this job.
     variables, usage, loaded = copy_context(), reaped_usage(), tasks.loaded[request.task_name]
-    policy = loaded.task.definition.policy
     errors: list[BaseException] = []
     try:
-        return variables.run(_call_task, loaded, request, channel, tasks.retry_defaults.backoff)
+        result = variables.run(_call_task, loaded, request, channel, tasks.retry_defaults.backoff)
     except BaseException as error:
         errors.append(error)
-        job = variables.get(CURRENT_JOB)
-        # The task ended because the worker stopped it, and not for a timeout, so this is not a failure of the task.
-        if job is not None and job.stop_event not in (None, Event.TIME_OUT) and job.has_obeyed_stop(error):
-            return RunResult(request.run_id, failure=ReleaseAction())
-        # The counts of the earlier attempts. Prefer the job's copy, because the task's steps can reset the counts.
-        earlier = (job or request).earlier
-        action = variables.run(
-            action_for_error,
-            error,
-            policy,
-            tasks.retry_defaults,
-            attempt=request.token - earlier.uncounted,
-            rng=SYSTEM_RANDOM,
-            rate_limits=earlier.rate_limits,
-        )
+        result = variables.run(_describe_failure, error, request, loaded, tasks.retry_defaults)
         # Tell the worker if a subprocess of the task has ended. A shutdown signal may have killed that subprocess, and
         # so caused the failure.
-        has_ended_program = reaped_usage() != usage or has_zombie()
-        cause = unwrap_step_error(error)
-        info = None if cause is None else capture_error(cause)
-        del cause  # Avoids a reference cycle, because its traceback refers to this frame.
-        return RunResult(request.run_id, failure=action, error=info, has_ended_program=has_ended_program)
-    finally:
-        # Free the local variables that the tracebacks hold. The hooks that see the error run in the worker process.
-        if (job := variables.get(CURRENT_JOB)) is not None and (job.raised is not None or job.attachments):
+        if type(result.failure) is not ReleaseAction:
+            result.has_ended_program = reaped_usage() != usage or has_zombie()
+    if (job := variables.get(CURRENT_JOB)) is not None:
+        if job.raised is not None or job.attachments:
             errors += job.take_errors()
-        if errors:
-            clear_locals(errors)
+        if (kept := loaded.kept) is not None and (errors or kept.keeps_successes):
+            create_backend = partial(_create_backend, loaded, request, channel, tasks.retry_defaults.backoff)
+            result.kept = kept.keep([(job, result)], errors, create_backend)
+        if result.kept is None:
+            job.error = None  # Break the reference cycle: the exception's traceback refers to the job.
+    if errors:
+        clear_locals(errors)
+    return result
+
+
+def _describe_failure(
+    error: BaseException, request: RunRequest, loaded: LoadedTask, defaults: RetryDefaults
+) -> RunResult:
+    job = CURRENT_JOB.get()
+    # The task ended because the worker stopped it, and not for a timeout, so this is not a failure of the task.
+    if job is not None and job.stop_event not in (None, Event.TIME_OUT) and job.has_obeyed_stop(error):
+        return RunResult(request.run_id, failure=ReleaseAction())
+    # The counts of the earlier attempts. Prefer the job's copy, because the task's steps can reset the counts.
+    earlier = (job or request).earlier
+    action = action_for_error(
+        error,
+        loaded.task.definition.policy,
+        defaults,
+        attempt=request.token - earlier.uncounted,
+        rng=SYSTEM_RANDOM,
+        rate_limits=earlier.rate_limits,
+    )
+    cause = unwrap_step_error(error)
+    if job is not None:
+        job.error = cause
+        if SDK_MODULE in sys.modules:
+            record_failure(job)
+    return RunResult(request.run_id, failure=action, error=None if cause is None else capture_error(cause))
+
+
+def _create_backend(
+    loaded: LoadedTask,
+    request: RunRequest,
+    channel: WorkerChannel,
+    backoff: Backoff,
+    run_id: int,
+    item: int | None = None,
+) -> IpcContextBackend:
+    """Return the backend for the attempt, or with `item` for one call of a `HookRequest`."""
+    return IpcContextBackend(
+        run_id,
+        channel.send_update if item is None else lambda update: channel.send_update(replace(update, item=item)),
+        backend_of(loaded.task).workflow_backend,
+        QueueKeys.from_key(request.key_prefix),
+        backoff,
+        channel.flags,
+        loaded.resources,
+    )
 
 
 def capture_error(error: BaseException) -> ExceptionInfo:
@@ -96,7 +131,7 @@ def capture_error(error: BaseException) -> ExceptionInfo:
 
 
 def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, backoff: Backoff) -> RunResult:
-    task, resolver, middleware, resources = loaded
+    task, resolver, middleware, _, kept = loaded
     job = ActiveJob(
         JobId.from_server(request.job_id.encode()),
         Token(request.token),
@@ -119,22 +154,14 @@ def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, 
     enter_scope(job)  # The task's name and all of its secrets are known now.
     invoker = resolver.invokers[job.task_name]
     flags, result = channel.flags, RunResult(request.run_id)
-    backend = IpcContextBackend(
-        request.run_id,
-        channel.send_update,
-        backend_of(task).workflow_backend,
-        QueueKeys.from_key(request.key_prefix),
-        backoff,
-        flags,
-        resources,
-    )
+    backend = _create_backend(loaded, request, channel, backoff, request.run_id)
 
     def encode_result(value: object) -> bytes | None:
         if not job.return_completes():
             raise (JobTimeoutError if job.has_timed_out else asyncio.CancelledError)(job.stop_message)
         job.result = value
         encoded = invoker.encode_result(job, value)
-        if encoded is None and value is not None and request.needs_result:
+        if encoded is None and value is not None and request.needs_result and not (kept and kept.keeps_successes):
             # The result is not stored, and only an `on_success` hook wants it. If it cannot be encoded, the job still
             # succeeds, because adding a hook must not fail a job.
             with contextlib.suppress(InvalidResultError):
@@ -151,7 +178,7 @@ def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, 
     if job.recorded_retry is not None:
         cause, delay_ms = job.recorded_retry
         result.recorded_retry = (capture_error(cause), delay_ms)
-        job.raised, job.recorded_retry = cause, None
+        job.raised, job.error, job.recorded_retry = cause, cause, None
     return result
 
 

@@ -13,8 +13,8 @@ from echomq._utils.errors import DeadlockError
 from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq.engine.session.results.diagnostics import ResultWait
 from echomq.features.task_processes.ipc import (
-    LoadRequest,
-    RunRequest,
+    HookRequest,
+    Request,
     RunResult,
     SharedFlag,
     UpdateReply,
@@ -26,7 +26,7 @@ from echomq.features.task_processes.subprocesses import (
     kill_own_group,
 )
 
-_decode_request: Final = msgspec.msgpack.Decoder(LoadRequest | RunRequest).decode
+_decode_request: Final = msgspec.msgpack.Decoder(Request).decode
 
 
 class WorkerChannel:
@@ -47,14 +47,16 @@ class WorkerChannel:
         # Comparing pids also detects forks made by C code, which bypass `os.register_at_fork`.
         return os.getpid() != self._pid
 
-    def receive_request(self) -> LoadRequest | RunRequest | None:
+    def receive_request(self) -> Request | None:
         """Wait for the next request. Returns None when the worker closes the socket."""
         try:
-            request: LoadRequest | RunRequest = _decode_request(self._frames.recv(self._socket))
+            request: Request = _decode_request(self._frames.recv(self._socket))
         except EOFError:
             return None
-        self._run_id = request.run_id
-        self.flags[SharedFlag.HAS_READ_REQUEST] = True
+        # Without calls, a `HookRequest` gets no reply, and the flag may already be about the next request.
+        if type(request) is not HookRequest or request.calls:
+            self._run_id = request.run_id
+            self.flags[SharedFlag.HAS_READ_REQUEST] = True
         return request
 
     async def acheck(self, wait: ResultWait) -> None:

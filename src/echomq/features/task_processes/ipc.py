@@ -9,6 +9,8 @@
                 <-------------  WaitReport      the task is waiting for a result; any number of times
     UpdateReply ------------->
                 <-------------  RunResult
+    HookRequest ------------->                  only after a result that says `kept`
+                <-------------  RunResult       the outcome hooks have run; not sent if none were due
 
 Each message is one frame of `_utils/framing.py`. Nothing is pickled. Every message from a task process carries the
 `run_id` of its request, so a late message cannot be attributed to the next job.
@@ -21,6 +23,7 @@ import mmap
 import signal
 import sys
 import threading
+from collections.abc import Sequence
 from enum import IntEnum
 from types import ModuleType
 from typing import Final, Literal, Self
@@ -31,6 +34,7 @@ from echomq._utils.remote_errors import ExceptionInfo
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction, RetryDefaults
 from echomq.engine.worker.attempt.state import Event, StopReason
+from echomq.engine.worker.execution.hooks import HookCall
 from echomq.engine.worker.job import ActiveBatch, ActiveJob, EarlierAttempts
 from echomq.errors import InvalidTaskError
 from echomq.features.output.writer import OutputChange
@@ -50,7 +54,7 @@ if sys.platform != "win32":
     INTERRUPT_SIGNAL: Final = signal.SIGURG
     """Sent by the worker after it has set `SharedFlag.IS_INTERRUPTED`. Operators have no reason to send it."""
 
-# The middleware hooks that run inside a task process. All other hooks run in the worker.
+# The middleware hooks that only a task process can run for its jobs. The worker can stand in for the outcome hooks.
 TASK_PROCESS_HOOKS: Final = ("on_enqueue", "around_send", "around", "on_process_start", "on_process_stop")
 
 _MIN_LIFESPAN_TIMEOUT_S: Final = 5.0
@@ -105,6 +109,16 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag
     """Assigned when the request is sent, counting from 1 for each process."""
 
 
+class HookRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Asks a task process to run the outcome hooks of the attempts that it has kept, and then to forget those."""
+
+    calls: Sequence[HookCall]
+    run_id: int = 0
+
+
+Request = LoadRequest | RunRequest | HookRequest
+
+
 class UpdateRequest(msgspec.Struct, frozen=True, tag=True):
     """Asks the worker to send progress or output, to store a step, or to load the stored steps (the journal)."""
 
@@ -113,6 +127,7 @@ class UpdateRequest(msgspec.Struct, frozen=True, tag=True):
     data: bytes = b""
     record: NewRecord | None = None
     change: OutputChange | None = None
+    item: int | None = None
 
 
 class WaitReport(msgspec.Struct, frozen=True, tag=True):
@@ -158,6 +173,8 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     """The CPU seconds that the process, and the programs that it has waited for, used during the attempt."""
     rotating_files: tuple[str, ...] = ()
     """After a `LoadRequest`, the log files that the process rotates."""
+    kept: tuple[str, ...] | None = None
+    """The names of the outcome hooks that the process has, if it has kept the attempt and expects a `HookRequest`."""
     is_missing: bool = False
     """After a `LoadRequest`, whether the task is one that only the worker process has."""
 

@@ -22,6 +22,7 @@ from echomq.features.task_processes.ipc import (
     LoadRequest,
     find_task,
 )
+from echomq.features.task_processes.kept_attempts import KeptAttempts
 from echomq.features.task_processes.lifespans import ProcessLifespans
 
 MAIN_MODULE_NAME: Final = "__mp_main__"
@@ -35,6 +36,8 @@ class LoadedTask(NamedTuple):
     resolver: TaskResolver
     middleware: MiddlewareChain
     resources: LifespanResources
+    kept: KeptAttempts | None
+    """Runs the outcome hooks. None if the task has `executor="process"`."""
 
 
 class TaskCache:
@@ -44,6 +47,7 @@ class TaskCache:
         loaded: The tasks, by name.
         hooks: The process hooks that have been started.
         lifespans: The application's lifespans, from the first task that names no executor.
+        kept: Runs the outcome hooks of the tasks that name no executor, from the first such task.
         retry_defaults: The worker's retry settings. Set by `load`.
     """
 
@@ -53,6 +57,7 @@ class TaskCache:
         self.loaded: dict[str, LoadedTask] = {}
         self.hooks: dict[MiddlewareStack, ProcessHooks] = {}
         self.lifespans: ProcessLifespans | None = None
+        self.kept: KeptAttempts | None = None
         self._loader = loader
 
     def load(self, request: LoadRequest) -> bool:
@@ -78,7 +83,8 @@ class TaskCache:
         if app is not None:
             registry.dependency_overrides = app.registry.dependency_overrides
         resolver = TaskResolver(registry, resources)
-        self.loaded[request.task_name] = LoadedTask(task, resolver, MiddlewareChain(middleware), resources)
+        kept = self.kept if request.is_exclusive else None
+        self.loaded[request.task_name] = LoadedTask(task, resolver, MiddlewareChain(middleware), resources, kept)
         return True
 
     def close(self) -> None:
@@ -93,6 +99,7 @@ class TaskCache:
             self._start_hooks(state_of(app).middleware)
             self.lifespans = ProcessLifespans(state_of(app).lifespans)
             self.lifespans.enter(request.lifespan_timeout_s)
+            self.kept = KeptAttempts(state_of(app).middleware, self.lifespans)
             finish_logging_setup()
         return self.lifespans.resources
 

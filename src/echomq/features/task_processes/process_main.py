@@ -39,6 +39,7 @@ from echomq.features.task_processes.ipc import (
     IS_TASK_PROCESS,
     SHARED_CRASH_DUMP,
     SHARED_STACK,
+    HookRequest,
     LoadRequest,
     RunResult,
     SharedFlag,
@@ -104,6 +105,14 @@ def main(
         normal_bytes = 0
         folder = _WorkingDirectory()
         while (request := channel.receive_request()) is not None:
+            if isinstance(request, HookRequest):
+                assert tasks.kept is not None
+                has_freed_locals = tasks.kept.run(request)
+                folder.restore()
+                normal_bytes = _trim_if_grown(normal_bytes) if has_freed_locals else normal_bytes
+                if request.calls:
+                    channel.send_result(RunResult(request.run_id))
+                continue
             cpu_before = _read_cpu_time()
             result = _load(request, tasks) if isinstance(request, LoadRequest) else run_attempt(request, channel, tasks)
             if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
@@ -123,7 +132,8 @@ def main(
             except ValueError as error:
                 too_large = InvalidResultError(request.task_name, f"returned a result that is too large: {error}")
                 failure, info = BuryAction(str(too_large)), capture_error(too_large)
-                channel.send_result(RunResult(request.run_id, failure=failure, error=info, cpu_time=cpu_time))
+                result = RunResult(request.run_id, failure=failure, error=info, cpu_time=cpu_time, kept=result.kept)
+                channel.send_result(result)
             # Free the payload and the result now, because the wait for the next job may be long.
             del request, result
         tasks.close()

@@ -30,6 +30,7 @@ from echomq.features.task_processes.ipc import (
     append_notice,
 )
 from echomq.features.task_processes.process_pool import ProcessPool
+from echomq.features.task_processes.reservation import Reservation
 from echomq.features.task_processes.task_process import TaskProcess
 
 
@@ -54,6 +55,23 @@ class PoolRunner:
             load = LoadRequest.for_task(job.request.definition, self._retry_defaults, self._middleware)
             self._loads[job.task_name] = load
         return ProcessAttempt(self, job, invoker, load, events)
+
+    async def forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
+        """Carry out a task's request, and tell the task in the reply whether it should stop.
+
+        The request concerns the job's stored steps (its journal), its output or its progress.
+        """
+        journal: JournalReply = "lost"
+        try:
+            if request.kind == "journal":
+                journal = await self.steps.arequest_journal(job, request.record)
+            elif request.change is not None:
+                await self.steps.achange_output(job, request.change)
+            else:
+                await self.progress.aupdate(job, request.data)
+        except EchoMQError as error:
+            return UpdateReply(error=str(error))
+        return UpdateReply(stop_event=job.stop_event, stop_message=job.stop_message, journal=journal)
 
 
 class ProcessAttempt:
@@ -162,7 +180,10 @@ class ProcessAttempt:
         if not result.has_standard_streams:
             message = "Replacing task process %d after job %s: the task closed a standard stream"
             LOG.warning(message, process.pid, job.job_id)
-        self._runner.pool.release(process)
+        if result.kept is None:
+            self._runner.pool.release(process)
+        else:
+            Reservation(self._runner.pool, process, result.kept, self._runner.forward_update).wait_for(job.members)
         job.cpu_time, job.recorded_retry = result.cpu_time, result.recorded_retry
         if result.failure is None:
             self._events.on_done(job, self._invoker, result.value)
@@ -175,22 +196,8 @@ class ProcessAttempt:
         self.context.copy().run(self._events.on_done, job, self._invoker, EndAttempt(result.failure, result.error))
 
     async def on_update(self, request: UpdateRequest) -> UpdateReply:
-        """Carry out a task's request, and tell the task in the reply whether it should stop.
-
-        The request concerns the job's stored steps (its journal), its output or its progress.
-        """
-        job, runner = self._job, self._runner
-        journal: JournalReply = "lost"
-        try:
-            if request.kind == "journal":
-                journal = await runner.steps.arequest_journal(job, request.record)
-            elif request.change is not None:
-                await runner.steps.achange_output(job, request.change)
-            else:
-                await runner.progress.aupdate(job, request.data)
-        except EchoMQError as error:
-            return UpdateReply(error=str(error))
-        return UpdateReply(stop_event=job.stop_event, stop_message=job.stop_message, journal=journal)
+        """Carry out the task's request."""
+        return await self._runner.forward_update(self._job, request)
 
     def _cancel_expiry(self) -> None:
         if self._expiry is not None:

@@ -700,6 +700,8 @@ class AckRecorder:
         self._listener.jobs_completed(jobs)
         for ack in acks:
             ack.is_recorded = True
+            for attachment in ack.job.attachments:
+                attachment.after_verdict(ack.job)
             for observer in self._observers:
                 observer.job_acknowledged(ack.job, ack.action, Completed(ack.job.job_id))
             if self._shutdown_report.is_started:
@@ -738,6 +740,8 @@ class AckRecorder:
         self._active.discard([job])
         log_job_event(logging.ERROR, "lost", job, "Job lease lost, its result is discarded: %s", reason)
         self._shutdown_report.record("lost", job.job_id)
+        for attachment in job.attachments:
+            attachment.after_verdict(job)
 
     def record_reaped(self, job: ActiveJob, action: BuryAction) -> None:
         """Record that a job was dead-lettered because its lease had expired."""
@@ -851,6 +855,8 @@ class AckRecorder:
         ack.job.error = None  # Break the reference cycle: the exception's traceback refers to the job.
         if ack.job.failed_call is not None:
             ack.job.failed_call.release(ack)
+        for attachment in ack.job.attachments:
+            attachment.after_verdict(ack.job)
         self._active.discard([ack.job])
         if self._shutdown_report.is_started:  # This saves calls for each failed job.
             self._shutdown_report.record_ack(

@@ -4,24 +4,29 @@ The outcome hooks, such as `on_success` and `on_failure`, run in the background 
 acknowledgement. They follow that answer instead of the task's exception. The server decides whether a job has attempts
 left, and it accepts one acknowledgement per attempt, so a hook runs once however the attempt ended.
 
+If a task process has kept the attempt for its hooks, the job has a `KeptAttempt`, and the hooks run in that process.
+
 The process hooks run when a process starts and stops. An exception from any hook is logged and otherwise ignored.
 """
 
 import asyncio
 import inspect
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
+import msgspec
+
+from echomq._utils.remote_errors import ExceptionInfo
 from echomq.engine.tasks.context import Context, ContextBackend
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
 from echomq.engine.worker import sentry
 from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, RetryAction
 from echomq.engine.worker.execution.thread_pool import ThreadPool
-from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, has_only_expired
+from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, Attachment, has_only_expired
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.tracebacks import user_traceback
 from echomq.errors import DecodeError, JobFailedError, ending_detail
@@ -30,12 +35,40 @@ from echomq.protocol.notices.records import DiscardReason
 T = TypeVar("T")
 
 _Hook = Callable[..., Any]
+_Outcome = Literal["on_success", "on_retry", "on_failure", "on_discard"]
+_Failures = list[tuple[_Hook, BaseException]]
+_HandedOver = asyncio.Future[Collection[str]] | None
 
 
 class EncodedResult(NamedTuple):
     """The return value of a process task, which is only decoded if a hook needs it."""
 
     data: bytes | None
+
+
+class HookCall(msgspec.Struct, frozen=True, array_like=True):
+    """Tells a task process which hooks are due for an attempt that it has kept.
+
+    Attributes:
+        error: The exception, if it has arisen in the worker process, as for a result that is too large.
+        reason: For `on_discard`, why the job was discarded.
+    """
+
+    job_id: str
+    hook: _Outcome
+    error: ExceptionInfo | None = None
+    reason: DiscardReason | None = None
+    detail: str = ""
+
+
+class KeptAttempt(Attachment):
+    """Marks an attempt whose task process is waiting to run the hooks."""
+
+    has_dependents = True
+
+    def hand_over(self, call: HookCall, error: BaseException | None) -> "asyncio.Future[Collection[str]]":
+        """Have the process run its hooks. The future gets the `hook_name` of those that must not run again."""
+        raise NotImplementedError
 
 
 class CallbackRunner:
@@ -98,7 +131,9 @@ class OutcomeHooks:
 
     def dispatch_success(self, jobs: Sequence[ActiveJob]) -> list[asyncio.Task[None]]:
         """Start the hooks for jobs whose completion the server has accepted, if there are any."""
-        return [self._start(self._run_success(job)) for job in jobs] if self._on_success else []
+        if not self._on_success:
+            return []
+        return [self._start(self._run_success(job, _hand_over(job, "on_success"))) for job in jobs]
 
     def dispatch_failure(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> asyncio.Task[None] | None:
         """Start the hooks for a job that the server has retried or dead-lettered, if there are any."""
@@ -107,16 +142,20 @@ class OutcomeHooks:
         if isinstance(action, BuryAction) and (action.is_cancelled or has_only_expired(job, action)):
             reason = DiscardReason.CANCELLED if action.is_cancelled else DiscardReason.EXPIRED
             discarded = DiscardedJob(job.job_id, reason, ending_detail(action.error), Context(job, self._backend))
-            return self._start(self._run(self._on_discard, job, discarded)) if self._on_discard else None
+            if not self._on_discard:
+                return None
+            handed = _hand_over(job, "on_discard", reason=reason, detail=discarded.detail)
+            return self._start(self._run(self._on_discard, job, handed, discarded))
         hooks = self._on_failure if is_dead else self._on_retry
         if is_dead and sentry.is_initialized():
             hooks = [*hooks, sentry.report_dead_job]
-        if not hooks:
+        if not (hooks or job.find(KeptAttempt)):
             return None
         error = job.error
         if error is None:
             error = JobFailedError(str(job.job_id), job.task_name, action.error, job.attempt)
-        return self._start(self._run(hooks, job, Context(job, self._backend), error))
+        handed = _hand_over(job, "on_failure" if is_dead else "on_retry", error)
+        return self._start(self._run(hooks, job, handed, Context(job, self._backend), error))
 
     async def run_in_thread(self, calls: Sequence[Callable[[], None]]) -> None:
         """Call functions that run hooks, one after another in a hook thread.
@@ -149,34 +188,69 @@ class OutcomeHooks:
         task.add_done_callback(self.pending.discard)
         return task
 
-    async def _run_success(self, job: ActiveJob) -> None:
+    async def _run_success(self, job: ActiveJob, handed: _HandedOver) -> None:
+        if not await _find_remaining(self._on_success, handed):
+            return
         result = job.result
         if type(result) is EncodedResult:
             result = await self._runner.run(job, partial(_decode_result, job, result))
-        await self._run(self._on_success, job, Context(job, self._backend), result)
+        await self._run(self._on_success, job, handed, Context(job, self._backend), result)
 
-    async def _run(self, hooks: Sequence[_Hook], job: ActiveJob, *args: object) -> None:
+    async def _run(self, hooks: Sequence[_Hook], job: ActiveJob, handed: _HandedOver, *args: object) -> None:
+        hooks = await _find_remaining(hooks, handed)
         CURRENT_JOB.set(job)
         sentry.enter_scope(job)
-        sync_hooks = [hook for hook in hooks if not inspect.iscoroutinefunction(hook)]
-        failures: list[tuple[_Hook, BaseException]] = []
-        for hook in filter(inspect.iscoroutinefunction, hooks):
-            try:
-                await hook(*args)
-            except asyncio.CancelledError:
-                raise
-            except BaseException as hook_error:
-                if issubclass(type(hook_error), KeyboardInterrupt) and self._may_receive_ctrl_c:
-                    raise
-                failures.append((hook, hook_error))
+        raises = (asyncio.CancelledError, KeyboardInterrupt) if self._may_receive_ctrl_c else (asyncio.CancelledError,)
+        failures = await await_hooks(hooks, args, raises=raises)
+        if failures or not all(map(inspect.iscoroutinefunction, hooks)):
+            await self._runner.run(job, partial(call_hooks, hooks, args, failures))
 
-        def finish() -> None:
-            while failures:
-                _log_hook_error(*failures.pop(0))  # In the thread, because logging calls the exception's `__str__`.
-            _call_all(sync_hooks, *args)
 
-        if sync_hooks or failures:
-            await self._runner.run(job, finish)
+def _hand_over(
+    job: ActiveJob,
+    hook: _Outcome,
+    error: BaseException | None = None,
+    *,
+    reason: DiscardReason | None = None,
+    detail: str = "",
+) -> _HandedOver:
+    kept = job.find(KeptAttempt)
+    return None if kept is None else kept.hand_over(HookCall(str(job.job_id), hook, None, reason, detail), error)
+
+
+async def _find_remaining(hooks: Sequence[_Hook], handed: _HandedOver) -> Sequence[_Hook]:
+    """Wait for the task process, and return the hooks that it has not run."""
+    if handed is None:
+        return hooks
+    names = await handed
+    return [hook for hook in hooks if hook_name(hook) not in names]
+
+
+def hook_name(hook: _Hook) -> str:
+    """Return a name that a hook has in every process."""
+    return str(getattr(hook, "__qualname__", type(hook).__qualname__))
+
+
+async def await_hooks(
+    hooks: Sequence[_Hook], args: Sequence[object], *, raises: tuple[type[BaseException], ...]
+) -> _Failures:
+    """Run those of the hooks that are async, and return their exceptions, except those of the classes in `raises`."""
+    failures: _Failures = []
+    for hook in filter(inspect.iscoroutinefunction, hooks):
+        try:
+            await hook(*args)
+        except raises:
+            raise
+        except BaseException as error:
+            failures.append((hook, error))
+    return failures
+
+
+def call_hooks(hooks: Sequence[_Hook], args: Sequence[object], failures: _Failures) -> None:
+    """Log what `await_hooks` has returned, which calls each exception's `__str__`. Then run the sync hooks."""
+    while failures:
+        _log_hook_error(*failures.pop(0))
+    _call_all([hook for hook in hooks if not inspect.iscoroutinefunction(hook)], *args)
 
 
 def _decode_result(job: ActiveJob, result: EncodedResult) -> object:
