@@ -42,10 +42,12 @@ def reporting(ctx: Context) -> Iterator[None]:
         emit(f"{ctx.task} cleaned up")
 
 
-thread = app.task(name="thread")(work)
-interruptible = app.task(name="interruptible", interruptible=True)(work)
+default = app.task(name="default")(work)
+eager = app.task(name="eager", interruptible=True)(work)
+thread = app.task(name="thread", executor="thread")(work)
+interruptible = app.task(name="interruptible", executor="thread", interruptible=True)(work)
 process = app.task(name="process", executor="process")(work)
-once = app.task(name="once", max_attempts=1)(work)
+once = app.task(name="once", executor="thread", max_attempts=1)(work)
 
 
 @app.task(name="coroutine")
@@ -64,7 +66,7 @@ def stubborn() -> None:
             time.sleep(3600)
 
 
-@app.task(name="call_api", timeout=0.3, hard_timeout=0.4, backoff=0)
+@app.task(name="call_api", executor="thread", timeout=0.3, hard_timeout=0.4, backoff=0)
 def call_api(ctx: Context, has_recovered: str) -> int:
     is_down = not Path(has_recovered).exists()
     emit(f"{ctx.job_id} calls")

@@ -26,6 +26,7 @@ pytestmark = pytest.mark.slow
 APP = "tests.faults.task_processes.stoppable:app"
 KEYS = QueueKeys("default")
 COLUMNS = {"thread": 1, "interruptible": 2, "process": 2, "coroutine": 3}
+ALL_COLUMNS = {**COLUMNS, "default": 1, "eager": 2}  # These two name no executor.
 ONE_PROCESS = ("--process-pool-size", "1")
 REASONS = ("timeout", "cancel", "shutdown", "lease", "killed")
 
@@ -67,7 +68,7 @@ async def stop_jobs(
         case "cancel":
             for job in jobs:
                 await job.acancel()
-            await worker.wait_for_log("stays active until its function returns")
+            await worker.wait_for_log("runs on until it stops itself", times=2)
         case "shutdown":
             worker.signal(signal.SIGTERM)
             await worker.exit_code()
@@ -86,8 +87,9 @@ async def test_every_cell_of_the_guides_table(
 ) -> None:
     row, gate = read_table()[reason], tmp_path / "gate"
     options = {"timeout": 1} if reason == "timeout" else {}
-    jobs = [await getattr(tasks, kind).options(**options).aenqueue(str(gate)) for kind in COLUMNS]
-    async with start_worker(server.url, "--shutdown-timeout", "0", "--lease", "9", app=APP) as worker:
+    jobs = [await getattr(tasks, kind).options(**options).aenqueue(str(gate)) for kind in ALL_COLUMNS]
+    flags = ("--shutdown-timeout", "0", "--lease", "9", "--processes", "auto", "--process-pool-size", "3")
+    async with start_worker(server.url, *flags, app=APP) as worker:
         await worker.wait_for_output("started", times=len(jobs))
         await tasks.app.ajobs("default").pause()
         await stop_jobs(reason, jobs, worker, server, tasks)
@@ -95,11 +97,15 @@ async def test_every_cell_of_the_guides_table(
         if worker.process.returncode is None:
             await worker.wait_for_output("cleaned up", times=len(jobs))
         await until(lambda: not execute(server, "EXISTS", KEYS.active))
-    for (kind, column), job in zip(COLUMNS.items(), jobs, strict=True):
+    for (kind, column), job in zip(ALL_COLUMNS.items(), jobs, strict=True):
         expected = [f"{kind} got {name}" for name in re.findall(r"`(\w+Error)`", row[column])]
         expected += [] if "without `finally`" in row[column] else [f"{kind} cleaned up"]
         assert [line for line in worker.out if line.startswith(kind)][1:] == expected
-        assert row[-1].startswith(f"`{(await job.astatus()).state}`")
+        states = re.findall(r"`(\w+)`", row[-1])
+        state = states[-1 if row[column].startswith("Nothing is raised") else 0]
+        assert (await job.astatus()).state == state, kind
+        if state == "completed":
+            continue
         assert (await read_row(tasks, job)).uncounted == ("used no attempt" in row[-1])
 
 
