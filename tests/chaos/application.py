@@ -54,11 +54,15 @@ def hold_marker(directory: Path, name: str) -> Path:
 
 
 class Application:
-    """An `EchoMQ` with an async task that stores a result, a sync one that does not, tasks with steps, and nodes."""
+    """An `EchoMQ` with an async task that stores a result, a sync one that does not, tasks with steps, and nodes.
+
+    The sync task with steps runs in threads, and the other sync tasks in task processes.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.history = History(Path(settings.directory))
+        self.worker_pid = os.getpid()  # Attempts are named after the worker process that has claimed them.
         # The default history holds a whole run. With other limits, the module would leave every completion to Lua.
         self.app = EchoMQ(
             settings.url,
@@ -82,7 +86,7 @@ class Application:
 
         @self.app.task(name="doomed")
         def doomed(ctx: Context, inputs: list[int | None], number: int) -> int:
-            self.history.append(Started(number, _attempt(ctx), settings.name, fails=True, at=time.time()))
+            self.history.append(Started(number, self._attempt(ctx), settings.name, fails=True, at=time.time()))
             raise Fail(f"job {number} {DOOMED}")
 
         @self.app.task(name="alert", backoff=0.05)
@@ -118,7 +122,7 @@ class Application:
         return number
 
     def _define_tasks_with_steps(self) -> tuple[Any, Any]:
-        @self.app.task(name="draft", backoff=0.05)
+        @self.app.task(name="draft", backoff=0.05, executor="thread")
         def draft(ctx: Context, number: int, submitted_at: float) -> None:
             start, marker = self._start(ctx, number)
 
@@ -146,6 +150,11 @@ class Application:
 
         return draft, adraft
 
+    def _attempt(self, ctx: Context) -> Attempt:
+        job = CURRENT_JOB.get()
+        assert job is not None
+        return Attempt(str(ctx.job_id), int(job.token), self.worker_pid)
+
     def _call_step(self, start: Started, step: int) -> str:
         value = secrets.token_hex(8)
         self.history.append(StepCalled(start, step, value, at=time.time()))
@@ -166,7 +175,7 @@ class Application:
         is_held = marker.exists()
         # The acknowledgement of a failure could stall, and those of the held jobs would never be sent behind it.
         fails = can_fail and ctx.attempt == 1 and not is_held
-        start = Started(number, _attempt(ctx), self.settings.name, fails, is_held, at=time.time())
+        start = Started(number, self._attempt(ctx), self.settings.name, fails, is_held, at=time.time())
         self.history.append(start)
         if fails:
             raise Retry(reason="the first attempt is meant to fail")
@@ -188,9 +197,3 @@ async def _apause(marker: Path | None) -> None:
     await asyncio.sleep(_RUN_TIME_S)
     while marker and marker.exists():  # noqa: ASYNC110, ASYNC240 - another process removes the file
         await asyncio.sleep(_RUN_TIME_S)
-
-
-def _attempt(ctx: Context) -> Attempt:
-    job = CURRENT_JOB.get()
-    assert job is not None
-    return Attempt(str(ctx.job_id), int(job.token), os.getpid())

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from echomq.engine.worker.job import QueueResources
+from echomq.features.task_processes.ipc import IS_TASK_PROCESS
 from echomq.protocol import Completed
 from echomq.protocol.ack.calls import complete_recorded
 from tests.chaos.application import SETTINGS_VARIABLE, Application, Settings
@@ -17,6 +18,13 @@ from tests.chaos.sabotage import SABOTAGES
 _application = Application(msgspec.json.decode(os.environ[SETTINGS_VARIABLE], type=Settings))
 _original = QueueResources.run
 app = _application.app
+
+# The worker process imports this module before its task processes do.
+_pid_file = Path(_application.settings.directory, f"{_application.settings.name}.pid")
+if IS_TASK_PROCESS.is_set():
+    _application.worker_pid = int(_pid_file.read_text())
+else:
+    _pid_file.write_text(str(os.getpid()))
 
 
 async def _run(self: QueueResources, build: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -86,7 +86,7 @@ def check(events: Sequence[Event]) -> Report:
     _check_attempts(report, events)
     samples = select(events, Sample)
     for name in (LASTING_WORKER, PRODUCER):
-        pids = {frozenset(sample.processes[name].pids) for sample in samples}
+        pids = {frozenset(sample.processes[name].pids[:2]) for sample in samples}  # A task process may be replaced.
         report.require(len(pids) <= 1, "process replaced", name)
     if began.duration_s >= MIN_DURATION_S:
         _check_growth(report, samples, began)

@@ -122,7 +122,7 @@ def _panels(events: Sequence[Event]) -> dict[str, dict[str, dict[float, float]]]
             "all keys": {s.at: sum(s.key_bytes.values()) / _MIB for s in samples},
             "statistics": {s.at: statistics_total(s.key_bytes) / _MIB for s in samples},
         },
-        "Resident memory of each command with its subprocesses, MiB": {
+        "Resident memory of each command with at most one task process, MiB": {
             name: {s.at: s.processes[name].rss / _MIB for s in samples} for name in samples[0].processes
         },
         "Keys": {

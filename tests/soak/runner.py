@@ -13,7 +13,7 @@ import threading
 import time
 import traceback
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -146,7 +146,7 @@ class Soak:
             while not stopped.wait(_SAMPLE_INTERVAL_S):
                 with self._failover_lock, self._recording_errors():
                     primary = self._servers.primary
-                    commands = {name: worker.processes(recursive=True) for name, worker in self._workers.items()}
+                    commands = {name: _list_sampled(worker) for name, worker in self._workers.items()}
                     self.events.append(self._outcomes.read(primary))
                     self.events.append(take_sample(primary, self._database, commands | {PRODUCER: [producer]}))
 
@@ -215,3 +215,13 @@ def main() -> int:
 
 def _log(text: str) -> None:
     print(time.strftime("%H:%M:%S"), text, flush=True)
+
+
+def _list_sampled(worker: Worker) -> list[psutil.Process]:
+    """Return the supervisor, the worker process and the largest task process. How many of those run depends on load."""
+    lasting, sizes = worker.processes(), {}
+    for process in worker.processes(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            if process not in lasting:
+                sizes[process] = process.memory_info().rss
+    return [*lasting, *sorted(sizes, key=sizes.__getitem__)[-1:]]

@@ -1,4 +1,4 @@
-"""Runs `echomq worker` for the queues in its arguments, and ends it with the process that started this one."""
+"""Runs `echomq worker` for the queues in its arguments, and stops it when the process that started this one ends."""
 
 import subprocess
 import sys
@@ -7,9 +7,8 @@ WEIGHTS = {"orders": 3, "emails": 2, "webhooks": 2, "media": 2, "reports": 1, "r
 
 if __name__ == "__main__":
     queues = ",".join(f"{queue}:{WEIGHTS[queue]}" for queue in sys.argv[1:])
-    command = [sys.executable, "-m", "echomq", "worker", "examples.demo.shop.tasks:app", "--queues", queues]
-    # The simulated failures would look like failures of the demo.
-    quiet = subprocess.DEVNULL
-    with subprocess.Popen(command, stdin=quiet, stdout=quiet, stderr=quiet) as worker:  # noqa: S603 - trusted command
+    command = [sys.executable, "-m", "echomq", "worker", "examples.demo.shop.tasks:app", f"--queues={queues}"]
+    # The simulated failures would look like failures of the demo, so they are not logged.
+    with subprocess.Popen([*command, "--log-level=critical"], stdin=subprocess.DEVNULL) as worker:  # noqa: S603
         sys.stdin.read()  # Returns when the demo exits, even if it is killed.
         worker.kill()  # The server is about to be deleted, so running jobs need not finish.

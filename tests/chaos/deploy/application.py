@@ -62,8 +62,9 @@ class Application:
         def sync(ctx: Context, job: Job) -> int:
             return self.run(ctx, job)
 
-        thread = app.task(name="thread")(sync)
-        timed = app.task(name="timed", timeout=3600)(sync)
+        thread = app.task(name="thread", executor="thread")(sync)
+        timed = app.task(name="timed", timeout=3600, executor="thread")(sync)
+        default = app.task(name="default")(sync)
 
         @app.task(name="unique", unique=Unique(by=["key"]))
         def unique(ctx: Context, job: Job, key: int) -> int:
@@ -89,7 +90,8 @@ class Application:
             with self._attempt(ctx, job):
                 return int(ctx.wait_for("children", self.task(child).node(child)))
 
-        self.tasks: dict[str, Any] = {task.name: task for task in (thread, timed, unique, coroutine, batch, parent)}
+        tasks = (default, thread, timed, unique, coroutine, batch, parent)
+        self.tasks: dict[str, Any] = {task.name: task for task in tasks}
         self.tasks["process"] = app.task(name="process", executor="process", queue="processes")(_run_in_process)
         for schedule in (*SCHEDULES[1], RUNTIME_SCHEDULE):  # Deleting a schedule does not delete its task.
             self._define_periodic_task(schedule, SCHEDULES[version].get(schedule))

@@ -25,7 +25,7 @@ SCHEDULES = {
 """The schedules that each version declares, with their queues. `steady` makes up for missed ticks."""
 RUNTIME_SCHEDULE = "runtime"
 
-Kind = Literal["thread", "timed", "coroutine", "process", "batch", "unique", "parent"]
+Kind = Literal["default", "thread", "timed", "coroutine", "process", "batch", "unique", "parent"]
 Behavior = Literal["succeed", "flaky", "raise", "fail", "crash", "hang", "hold", "ignore-cancel", "program", "allocate"]
 Outcome = Literal["returned", "raised", "failed", "interrupted", "suspended"]
 Fault = Literal["stop", "kill", "crash", "restart"]

@@ -52,12 +52,11 @@ _LEASE_S = 5
 _PATIENCE_S = 45  # Several times the longest wait of a correct run, which is for a lease or a missed wake-up.
 _POLL_S = 0.1
 _MAX_UNFINISHED = 30
-_LOAD_KINDS: Sequence[Kind] = ("thread", "timed", "coroutine", "batch")
+_LOAD_KINDS: Sequence[Kind] = ("default", "default", "thread", "timed", "coroutine", "batch")
 _LOAD_BEHAVIORS: Sequence[Behavior] = ("succeed", "succeed", "succeed", "succeed", "flaky", "raise", "fail")
 _OPTIONS = {
     "queues": ",".join(QUEUES),
     "concurrency": CONCURRENCY,
-    "process-pool-size": 1,
     "lease": _LEASE_S,
     "shutdown-timeout": SHUTDOWN_TIMEOUT_S,
     "max-crashes": MAX_CRASHES,
@@ -151,7 +150,7 @@ class Fleet:
         has_limit = self.poll(lambda: read_rate() == RATES[self.version])
         self.history.append(Deployed(self.version, RATES[self.version] if has_limit else read_rate()))
         for _ in range(8):  # More than the limit lets start at once.
-            self.enqueue(self._rng.choice(["thread", "coroutine"]), queue=LIMITED_QUEUE)
+            self.enqueue(self._rng.choice(["default", "thread", "coroutine"]), queue=LIMITED_QUEUE)
         # Late enough for a schedule that should have stopped to show itself.
         due = TicksDue((*SCHEDULES[self.version], RUNTIME_SCHEDULE), time.time() + 2 * TICK_MS / 1000)
         self._expect(due, lambda: not find_silent_schedules(self.history.read(), due))
@@ -281,12 +280,12 @@ class Fleet:
             for _ in range(2):
                 self._send(Job(next(self._numbers), "unique", rng.choice(["succeed", "flaky"]), key=key), key)
         elif choice < 0.93:
-            child = create("thread", ["succeed", "raise", "fail"], max_attempts=1)
+            child = create("default", ["succeed", "raise", "fail"], max_attempts=1)
             self.history.append(Enqueued(child))
             self._send(create("parent", max_attempts=3), child)
         else:
             first = create("thread", ["succeed", "flaky"])
-            middle = [create(kind, after=(first.number,)) for kind in ("thread", "coroutine")]
+            middle = [create(kind, after=(first.number,)) for kind in ("default", "coroutine")]
             last = create("coroutine", after=tuple(job.number for job in middle))
             self._send_workflow(first, middle, last)
 

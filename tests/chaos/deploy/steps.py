@@ -18,6 +18,9 @@ _RANDOM_STEPS = 3
 _CANCEL_TIMEOUT_S = 2  # The worker's default.
 _IN_PROCESS: Sequence[Kind] = ("thread", "coroutine")
 _LONG_JOBS: Sequence[tuple[Kind, Behavior]] = (
+    ("default", "hold"),
+    ("default", "ignore-cancel"),
+    ("default", "program"),
     ("thread", "hold"),
     ("thread", "ignore-cancel"),
     ("thread", "program"),
@@ -124,7 +127,7 @@ def hang(fleet: Fleet, rng: random.Random) -> None:
 def time_out(fleet: Fleet, rng: random.Random) -> None:
     """Have a job poll forever, twice. Its timeout must hold while long jobs go on, and must not disturb them."""
     jobs = _start_long_jobs(fleet, rng)
-    fleet.wait_for_jobs([fleet.enqueue("timed", "hang", max_attempts=2)])
+    fleet.wait_for_jobs([fleet.enqueue(rng.choice(["default", "timed"]), "hang", max_attempts=2)])
     _finish(fleet, list(jobs))
 
 
@@ -137,10 +140,12 @@ def crash(fleet: Fleet, rng: random.Random) -> None:
         for _ in range(5):
             fleet.enqueue("coroutine", max_attempts=rng.choice([1, 20]))
         culprit = fleet.enqueue(
-            rng.choice([*_IN_PROCESS, "batch", "process", "timed"]), "crash", max_attempts=rng.choice([1, 20])
+            rng.choice([*_IN_PROCESS, "default", "batch", "process", "timed"]),
+            "crash",
+            max_attempts=rng.choice([1, 20]),
         )
         for _ in range(4):
-            fleet.enqueue("thread", max_attempts=rng.choice([1, 20]))
+            fleet.enqueue(rng.choice(["default", "thread"]), max_attempts=rng.choice([1, 20]))
         fleet.expect_starts([culprit])
         _finish(fleet, fleet.unfinished_jobs())
         fleet.wait_for_workers()
@@ -151,10 +156,12 @@ def fill_and_kill(fleet: Fleet, rng: random.Random) -> None:
 
     No job can be just about to start in a full worker, so the checker knows exactly which ones may lose an attempt.
     """
-    kinds: list[Kind] = rng.choices([*_IN_PROCESS, "timed"], k=2 * CONCURRENCY - 1)
+    kinds: list[Kind] = rng.choices([*_IN_PROCESS, "timed", "default"], k=2 * CONCURRENCY - 1)
     jobs = fleet.expect_starts([fleet.enqueue(kind, "hold", max_attempts=rng.choice([1, 20])) for kind in kinds])
     full = max(fleet.workers, key=list(jobs.values()).count)
-    waiting = [fleet.enqueue(rng.choice([*_IN_PROCESS, "batch"]), queue="other", max_attempts=1) for _ in range(8)]
+    waiting = [
+        fleet.enqueue(rng.choice([*_IN_PROCESS, "default", "batch"]), queue="other", max_attempts=1) for _ in range(8)
+    ]
     waiting += [fleet.enqueue("coroutine", queue=LIMITED_QUEUE, max_attempts=1) for _ in range(6)]
     if rng.random() < 0.5:
         fleet.let_finish(job for job, worker in jobs.items() if worker is not full)
@@ -177,7 +184,8 @@ def fill_and_kill(fleet: Fleet, rng: random.Random) -> None:
 
 def cancel_and_retry(fleet: Fleet, rng: random.Random) -> None:
     """Cancel running jobs, and retry each as soon as it is shown as cancelled."""
-    jobs = [*_start_long_jobs(fleet, rng), *fleet.expect_starts([fleet.enqueue("thread", "ignore-cancel")])]
+    jobs = list(_start_long_jobs(fleet, rng))
+    jobs += fleet.expect_starts([fleet.enqueue(rng.choice(["default", "thread"]), "ignore-cancel")])
     for job in jobs:
         fleet.cancel(job)
     fleet.poll(lambda: fleet.retry_dead(jobs), 2 * _CANCEL_TIMEOUT_S + 1)
