@@ -26,7 +26,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import in_background
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq.connector.credentials import Credentials
-from echomq.engine.worker.job_table import JobTable, TableField, create_anonymous_file
+from echomq.engine.worker.job_table import JobTable, RecordState, TableField, create_anonymous_file
 from echomq.engine.worker.options import MAX_CONSUMERS, MAX_PENDING_ACKS
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import SiblingTable
@@ -175,6 +175,12 @@ class ChildProcess:
     def has_started(self) -> bool:
         """Whether the process completed its startup. Stays true after it exits."""
         return self.watchdog is not None
+
+    @property
+    def extra_bytes(self) -> int:
+        """The memory of its running jobs and further task processes, which a replacement does not need."""
+        has_jobs = any(record.state is RecordState.RUNNING for record in self._table.records())
+        return self._table[TableField.EXTRA_POOL_BYTES] + (self._table[TableField.RUNNING_JOB_BYTES] if has_jobs else 0)
 
     @property
     def is_retired(self) -> bool:

@@ -52,6 +52,7 @@ from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import SiblingTable
 from echomq.errors import EmbeddedServerError, ValidationError
 from echomq.features.admin.workers.control import REPLACEMENT_HINT, DesiredState, ReportedControl
+from echomq.features.task_processes import machine
 from echomq.features.task_processes.debugging import describe_crash
 from echomq.features.task_processes.subprocesses import current_directory, describe_exit
 from echomq.supervisor import memory
@@ -215,7 +216,9 @@ class Supervisor:
             keeps_place = child.number in making_room
             takes_jobs = child.state <= ProcessState.REPLACING or keeps_place
             processes.append(
-                memory.ProcessMemory(footprints[child.pid], takes_jobs, is_new or keeps_place, child.is_fork)
+                memory.ProcessMemory(
+                    footprints[child.pid], takes_jobs, is_new or keeps_place, child.is_fork, child.extra_bytes
+                )
             )
         # Also reserve memory for the processes that do not exist yet, but are about to be started or restarted.
         about_to_start = self._launching | (self._started - {child.number for child in live})
@@ -223,10 +226,9 @@ class Supervisor:
         processes += [memory.ProcessMemory(memory.Footprint(0), is_new=True, is_fork=is_fork)] * len(about_to_start)
         return memory.find_room(
             processes,
-            free_bytes=memory.available_memory(),
+            free_bytes=machine.available_memory([os.getpid(), *footprints]),
             max_memory_bytes=self._config.max_memory_bytes or 0,
             is_fork=is_fork,
-            is_added=False,
         )
 
     def _hold_back_suspects(self) -> None:
@@ -342,7 +344,7 @@ class Supervisor:
                 await asyncio.sleep(_POLL_INTERVAL_S)
                 continue
             old = self._find_obstacles(replaced)
-            if not old or (room := self._find_room(number)) is None or room.holds(1):
+            if not old or (room := self._find_room(number)) is None or room.is_enough:
                 return True
             message = logged
             if old[0].replacement_has_failed:  # The last release that works must not exit.

@@ -165,17 +165,26 @@ def check_capped_queues(queues: Collection[str], options: WorkerOptions) -> None
             raise InvalidOptionError("queue_concurrency", queue, f"for a queue of this worker ({', '.join(queues)})")
 
 
-def warn_about_caps(app: EchoMQ, queues: Collection[str], options: WorkerOptions, pool_size: int) -> None:
+def warn_about_caps(
+    app: EchoMQ, queues: Collection[str], options: WorkerOptions, pooled_queues: Collection[str]
+) -> None:
     """Warn if the capped queues can still take every slot or task process from a queue that has no cap."""
     if not (caps := options.queue_concurrency):
         return
-    in_processes = [name for name in queues if TaskKind.PROCESS in {task.kind for task in _expected_tasks(app, name)}]
+    in_processes = [
+        queue
+        for queue in queues
+        if any(
+            task.kind is TaskKind.PROCESS or (task.is_exclusive and queue in pooled_queues)
+            for task in _expected_tasks(app, queue)
+        )
+    ]
     for users, size, resource, flag in (
         (queues, options.concurrency, "slot", "--concurrency"),
-        (in_processes, pool_size, "task process", "--process-pool-size"),
+        (in_processes, options.process_pool_size, "task process", "--process-pool-size"),
     ):
         total = sum(caps.get(queue, 0) for queue in users)
-        if total >= size and (others := [queue for queue in users if queue not in caps]):
+        if size is not None and total >= size and (others := [queue for queue in users if queue not in caps]):
             message = "--queue-concurrency keeps no %s free for %s. Lower it, or raise %s to at least %d."
             LOG.warning(message, resource, ", ".join(others), flag, total + 1)
 

@@ -17,7 +17,7 @@ its last report is recent. Each report checks three kinds of slot:
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -38,6 +38,7 @@ from echomq.engine.worker.siblings.table import (
 from echomq.features.limits.attempt import LimitedAttempt
 from echomq.features.queue_clients.base_aio import router_of
 from echomq.features.queue_clients.jobs_aio import AsyncJobs
+from echomq.features.task_processes.process_pool import ProcessPool
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name, split_pair
 from echomq.protocol.queries.records import StoredJob
@@ -62,7 +63,9 @@ class DeadlockDetector:
         concurrency: The worker's number of slots.
         caps: By queue, the most slots that the queue may use (`queue_concurrency`).
         shared_caps: By set of queues, the most slots that a lifespan allows those queues together in one process.
-        pool_size: The worker's number of task processes.
+        pool_size: The upper bound of the worker's task processes.
+        pool: This process's task processes, which may be unable to reach their part of that bound.
+        pooled_queues: The queues whose tasks run in task processes if they name no executor.
         siblings: The other worker processes that share these slots and task processes, if any.
     """
 
@@ -74,6 +77,8 @@ class DeadlockDetector:
         caps: Mapping[str, int],
         shared_caps: SharedCaps | None = None,
         pool_size: int,
+        pool: ProcessPool | None = None,
+        pooled_queues: Collection[str] = (),
         siblings: Siblings | None = None,
     ) -> None:
         self._siblings = siblings
@@ -85,6 +90,8 @@ class DeadlockDetector:
         self._shared_caps = shared_caps or {}
         self.concurrency = concurrency
         self.pool_size = pool_size
+        self._pool = pool
+        self._pooled_queues = pooled_queues
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, tuple[AsyncJobs, list[ActiveJobSet]]] = {}
 
@@ -150,14 +157,17 @@ class DeadlockDetector:
             if is_full_here and counts[ALL_QUEUES.awaiting] >= cap * processes:
                 return f"slot that the lifespan of queue {queue} allows (concurrency={cap})"
         if needs_process and counts[AWAITING_PROCESSES] >= self.pool_size:
+            if self._pool is not None and self._pool.unreachable:
+                return f"task process that this worker can start ({self._pool.count}, for the reason in its log)"
             return f"task process (process_pool_size={self.pool_size}) of this worker"
         return None
 
     def _count(self, waiting: list[ActiveJob]) -> dict[int, int]:
         """Return how many of the jobs hold each resource, by its field in the table of siblings."""
+        unreachable = 0 if self._pool is None else self._pool.unreachable  # As unavailable as those whose job waits.
         return {
             ALL_QUEUES.awaiting: len(waiting),
-            AWAITING_PROCESSES: sum(job.process is not None for job in waiting),
+            AWAITING_PROCESSES: sum(job.process is not None for job in waiting) + unreachable,
             **{fields.awaiting: sum(job.queue == queue for job in waiting) for queue, fields in self._fields.items()},
         }
 
@@ -203,7 +213,10 @@ class DeadlockDetector:
         awaited = await self._read_job(queue, job_id)
         name = None if awaited is None else peek_task_name(awaited.payload)
         task = None if name is None else self._registry.find(name)
-        return task is not None and task.definition.kind is TaskKind.PROCESS
+        if task is None or self._pool is None:
+            return False
+        is_pooled = task.definition.is_exclusive and queue in self._pooled_queues and self._pool.can_run_exclusive
+        return task.definition.kind is TaskKind.PROCESS or (is_pooled and name not in self._pool.missing_tasks)
 
     async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
         jobs, job_sets = self._queues[queue]

@@ -74,7 +74,7 @@ from echomq.engine.worker.service import OutageLogger, ServiceContext
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.engine.worker.siblings.table import Siblings
 from echomq.engine.worker.stats import ConsumerHealth, WorkerStats
-from echomq.errors import EchoMQError, InvalidOptionError
+from echomq.errors import InvalidOptionError
 from echomq.features.admin.reporting.listener import RemoteControl
 from echomq.features.admin.reporting.reporter import MarkWriter, SeriesWriter, StatusReporter, WorkerRun, run_reporters
 from echomq.features.admin.reporting.stacks import StackReader
@@ -83,6 +83,7 @@ from echomq.features.history.worker import RetentionKeeper, create_history_write
 from echomq.features.task_processes.fork_server import ForkClient
 from echomq.features.task_processes.ipc import IS_TASK_PROCESS, TASK_PROCESS_HOOKS, LoadRequest
 from echomq.features.task_processes.process_pool import ProcessPool, check_process_tasks, locate_app
+from echomq.features.task_processes.scaler import ScalingOptions, measure_own_size
 from echomq.features.task_processes.subprocesses import default_signals_in_forks, export_process_index
 from echomq.features.transactions.worker import OutboxRelays
 from echomq.protocol.keys import check_queue
@@ -115,6 +116,7 @@ class Supervision(Struct, frozen=True):
         on_stuck: Called when a handler is still running in this process after its hard timeout.
         on_directory_lost: Called when no task process can start, because the working directory is gone.
         isolation: Makes a job that may have crashed a process run alone, in agreement with the sibling processes.
+        scaling: What limits the pool of task processes besides its upper bound.
         control: The id by which operators address this process and its siblings, and the *desired state* that operators
             have requested for them, such as a pause.
         on_control: Called with each new desired state, from any thread.
@@ -130,6 +132,7 @@ class Supervision(Struct, frozen=True):
     control: ReportedControl
     on_control: Callable[[DesiredState], None]
     isolation: Isolation
+    scaling: ScalingOptions = ScalingOptions()
 
 
 class Worker:
@@ -224,6 +227,7 @@ class Worker:
         self._stacks: StackReader | None = None
         self._pool: ProcessPool | None = None
         self._starting_pool: ProcessPool | None = None
+        self._task_process_bytes: int | None = None
         self._background: BackgroundRun | None = None
         self._thread: BackgroundThread | None = None
         self._block = contextlib.ExitStack()  # Open during `with worker:`, which may enqueue before `arun` has begun.
@@ -503,6 +507,8 @@ class Worker:
         # A hook or a lifespan may apply monkey patches, which would make the thread of the next lifespan hang.
         check_patches = partial(check_monkey_patches, only_threads=self._allows_partial_patches)
         check_patches()
+        if self._prefers_task_processes and not self._lifespan_queues.isdisjoint(queues):
+            self._task_process_bytes = measure_own_size()  # A task process lacks the model of such a lifespan.
         await enter_lifespans(lifespan_resources, set(queues), stack, check=check_patches)
         # A task process enters no lifespans for a task with `executor="process"`, so it lacks any middleware that was
         # added during the startup above. The exception is middleware from a module that was first imported during the
@@ -519,15 +525,16 @@ class Worker:
         stack.callback(hook_threads.close)
         callback_threads = ThreadPool(options.concurrency, "echomq-callback")
         stack.callback(callback_threads.close)
-        pool_size = options.process_pool_size or options.concurrency
+        scaling = ScalingOptions() if self._supervision is None else self._supervision.scaling
         processes = ProcessPool(
-            pool_size if self._siblings is None else self._siblings.task_process_limit(pool_size),
+            self._pool_size if self._siblings is None else self._siblings.task_process_limit(self._pool_size),
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
             fork_server=None if self._supervision is None else self._supervision.fork_server,
             on_directory_lost=None if self._supervision is None else self._supervision.on_directory_lost,
             job_table=None if self._supervision is None else self._supervision.table,
             setup_s=setup_s + lifespan_resources.shared_setup_s,
             max_jobs=options.max_jobs_per_child,
+            options=scaling._replace(is_size_chosen=options.process_pool_size is not None),
         )
         stack.callback(processes.close)
         stack.push_async_callback(processes.stop_idle)
@@ -558,6 +565,11 @@ class Worker:
             ends_process=self._ends_process,
             on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
         )
+
+    @property
+    def _pool_size(self) -> int:
+        """The most task processes that this worker and its siblings may have together."""
+        return self._options.process_pool_size or max(self.concurrency, self._siblings.kept if self._siblings else 1)
 
     @property
     def _declared_lifespans(self) -> Sequence[Lifespan]:
@@ -592,16 +604,10 @@ class Worker:
             for task in tasks
             if task.is_exclusive and task.batch is None and task.queue in resources.pooled_queues
         ]
-        self._starting_pool, count = self._pool, min(1, self._siblings.part_of(options.concurrency))
+        self._starting_pool = self._pool
         try:
-            if optional:
-                try:
-                    await self._pool.start(count, [*required, *optional])
-                except EchoMQError:
-                    self._pool.can_run_exclusive = False
-                    await self._pool.start(count if required else 0, required)
-            elif required:
-                await self._pool.start(count, required)
+            if required or optional:
+                await self._pool.start([*required, *optional], expected_bytes=self._task_process_bytes)
             elif options.max_jobs_per_child:
                 LOG.warning("--max-jobs-per-child has no effect, because no task runs in a task process")
         finally:
@@ -637,16 +643,17 @@ class Worker:
         options = scale_poll_interval(app, weights, self._options)
         resources = structs.replace(resources, options=options)
         heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=session)
-        pool_size = options.concurrency if self._pool is None else options.process_pool_size or self._pool.size
         deadlocks = DeadlockDetector(
             app,
             concurrency=options.concurrency,
             caps=options.queue_concurrency,
             shared_caps=self._shared_caps,
-            pool_size=pool_size,
+            pool_size=self._pool_size,
+            pool=self._pool,
+            pooled_queues=resources.pooled_queues,
             siblings=self._siblings,
         )
-        warn_about_caps(app, weights, options, pool_size)
+        warn_about_caps(app, weights, options, resources.pooled_queues)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
         budget = max((policy.budget_bytes or 0 for policy in state_of(app).retention.values()), default=None)
         retention = RetentionKeeper(session, create_retention(session.aio, app.namespace), budget, context)
@@ -659,7 +666,9 @@ class Worker:
             LOG.info("An operator has changed this worker: %s, concurrency %d", state, concurrency)
             for pool in filter(None, (resources.threads, resources.hook_threads, resources.callback_threads)):
                 pool.resize(concurrency)
-            deadlocks.concurrency = concurrency
+            deadlocks.concurrency, deadlocks.pool_size = concurrency, self._pool_size
+            if self._pool is not None and self._siblings is None:  # Siblings divide the processes with the slots.
+                self._pool.resize(self._pool_size)
             consumers.set_capacity(concurrency, is_paused=is_paused or self._is_suspended)
 
         relays = await stack.enter_async_context(OutboxRelays(self._state.backend.create_relays(), self._rng))

@@ -75,6 +75,10 @@ class TableField(IntEnum):
     """Set by the supervisor when it starts to load a new version of the application beside the process."""
     REPLACEMENT_HAS_FAILED = 9
     """Set by the supervisor while the process keeps serving only because its replacement cannot start."""
+    EXTRA_POOL_BYTES = 10
+    """How much more the task processes hold than one of them does between jobs. A replacement does not need that."""
+    RUNNING_JOB_BYTES = 11
+    """How much the process has grown since its oldest running job began. A replacement does not need that either."""
 
 
 WORK_LOCK_OFFSET: Final = 0

@@ -3,7 +3,7 @@
 import contextlib
 import mmap
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache
 from typing import Final, NamedTuple
@@ -140,7 +140,7 @@ class ConsumerHealth:
 
 
 TASK_PROCESS_BYTES: Final[dict[int, int]] = {}
-"""The latest `private_bytes` of this process's task processes, by pid. Their pools keep it up to date."""
+"""The latest unshared memory of this process's task processes, by pid. Their pools keep it up to date."""
 
 
 def rss_bytes() -> int:
@@ -169,11 +169,6 @@ def read_memory(pid: int) -> MemoryUse:
             return MemoryUse(info.rss, getattr(info, "pss", info.rss), info.uss)
         return MemoryUse(resident, resident, resident)
     return MemoryUse(0, 0, 0)
-
-
-def private_bytes(pids: Sequence[int]) -> dict[int, int]:
-    """Return the resident memory that each process does not share, so that a preloaded model is counted once."""
-    return {pid: size for pid in pids if (size := read_memory(pid).private)}
 
 
 TRIM_THRESHOLD_BYTES: Final = 32 * 2**20

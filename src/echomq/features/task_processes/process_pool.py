@@ -1,8 +1,7 @@
-"""The worker's pool of subprocesses for tasks with `executor="process"`. The subprocess side is in `process_main`.
+"""The worker's pool of task processes. `task_process.py` is the worker's end of one process.
 
-The worker calls `ProcessPool.acquire` for each such job. The job waits in line if all processes are busy, and then
-takes an idle process or starts a new one. The process imports the task if necessary, runs the attempt and is released.
-`TaskProcess` is the worker's end of one process.
+A job waits in line until any process is free. The pool starts its first process itself, and `scaler.py` decides on the
+others. A process imports the job's task if necessary, runs the attempt and returns to the pool.
 
 The standard library's pools cannot kill a single task, and break entirely when one process dies. Here each process has
 its own socket and its own Unix session. A crash fails only one attempt. When a job is interrupted, the pool kills the
@@ -14,27 +13,25 @@ A job that cannot get a process does not lose an attempt. It is *released*, whic
 
 import asyncio
 import contextlib
+import math
 import subprocess
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Sequence
 from contextvars import Context
-from functools import partial
 from typing import Any, Final, Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.event_loop import run_in_thread
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.platforms import IS_WINDOWS, describe_unsupported
 from echomq._utils.remote_errors import rebuild_exception
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRegistry
-from echomq.engine.worker.attempt.outcome import DeferAction, EndAttempt
+from echomq.engine.worker.attempt.outcome import DeferAction, EndAttempt, ReleaseAction
 from echomq.engine.worker.job_table import JobTable, TableField
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.log_delivery import find_rotating_files, warn_about_shared_files
-from echomq.engine.worker.stats import TASK_PROCESS_BYTES, private_bytes
 from echomq.errors import EchoMQError, InvalidTaskError, TaskProcessExitedError, UsageError
 from echomq.features.task_processes import task_process
 from echomq.features.task_processes.fork_server import ForkClient
@@ -45,6 +42,8 @@ from echomq.features.task_processes.ipc import (
     UpdateRequest,
     find_task,
 )
+from echomq.features.task_processes.scaler import Scaler, ScalingOptions
+from echomq.features.task_processes.scaling import Cap
 from echomq.features.task_processes.subprocesses import (
     available_cpus,
     current_directory,
@@ -54,12 +53,11 @@ from echomq.features.task_processes.task_process import TaskProcess
 _SPAWN_RETRY_DELAY_S: Final = 1.0
 """How long a job keeps its slot after a failed spawn, so that the worker does not defer a whole queue at once."""
 _NO_PROCESS_DEFER_MS: Final = 5_000
-_MIN_MEMORY_PAUSE_S: Final = 1.0
-_MAX_MEMORY_PAUSE_S: Final = 10.0
-_MEMORY_PAUSE_FACTOR: Final = 20
-"""Measuring takes time in proportion to the memory, so the pause after it is this many times as long."""
+_MIN_START_PAUSE_S: Final = 5.0
+_MAX_START_PAUSE_S: Final = 3600.0
+"""After a failed start, the pool does not grow for a while. The pause doubles, as the cause may be a port in use."""
 _FETCH_PAUSE_S: Final = 1.0
-"""After a job gives up waiting for a process, how long a full pool stops the claims that look for other tasks' jobs."""
+"""After a job gives up waiting for a process, how long the worker only claims jobs for free processes."""
 _SHORT_JOB_S: Final = 0.02
 """Process jobs are only prefetched while the latest one took less than this."""
 
@@ -102,7 +100,7 @@ class Waiter(Protocol):
 
 
 class ProcessPool:
-    """Runs jobs in up to `size` subprocesses, which are reused. Without `start`, they are started on demand.
+    """Runs jobs in up to `size` subprocesses, which are started on demand and reused.
 
     A process is replaced after `max_jobs` jobs, and if a job is interrupted or closes a standard stream.
 
@@ -117,8 +115,11 @@ class ProcessPool:
             new directory has taken its place.
         job_table: Shows whether the supervisor is replacing this worker process. During a replacement, an import that
             fails defers its job instead of failing the attempt.
+        options: The other limits of the pool's growth.
 
     Attributes:
+        idle: The processes that are ready and have no job. Jobs take the last one, which has the warmest caches.
+        busy: The number of jobs that have a process.
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
         can_run_exclusive: Whether any task process can run the jobs of tasks that name no executor.
         missing_tasks: The names of such tasks that the application of a task process lacks.
@@ -134,6 +135,7 @@ class ProcessPool:
         max_jobs: int | None = None,
         on_directory_lost: Callable[[], None] | None = None,
         job_table: JobTable | None = None,
+        options: ScalingOptions | None = None,
     ) -> None:
         self.size = size
         self.has_short_jobs = False
@@ -146,22 +148,23 @@ class ProcessPool:
         self._directory = current_directory()
         self._on_directory_lost = on_directory_lost
         self._job_table = job_table
-        self._min_size = 0  # How many processes are kept ready, even without jobs.
-        self._loads: Sequence[LoadRequest] = ()  # The tasks that those processes import in advance.
-        # The processes that are being started to reach `_min_size`, and not for a particular job.
-        self._starting: set[asyncio.Task[Exception | None]] = set()
-        self._waiting = 0  # The jobs that are waiting for one of the `_starting` processes.
-        self._changed = asyncio.Event()
-        self._measuring: asyncio.Task[None] | None = None
-        self.busy = 0  # The jobs that have a process, or are getting one.
+        self._scaler = Scaler(self, options or ScalingOptions(), job_table)
+        self._loads: Sequence[LoadRequest] = ()  # What each new process imports. With any, one process is kept ready.
+        self._expected_bytes: int | None = None
+        self._starting: set[asyncio.Task[BaseException | None]] = set()
+        self._changed = asyncio.Event()  # Set when a start has ended, or a shutdown begins.
+        self._failed_starts = 0  # In a row.
+        self._next_start_at = -math.inf
+        self.busy = 0
         self._loop = asyncio.get_running_loop()
         self._fetch_pause: asyncio.TimerHandle | None = None
         self._listeners: list[Callable[[], None]] = []
-        self._line: OrderedDict[Waiter, None] = OrderedDict()  # The jobs that wait for a full pool, oldest first.
+        # The jobs that wait for a process, oldest first. The value tells whether `on_loading` has been called.
+        self._line: OrderedDict[Waiter, bool] = OrderedDict()
         self._loading: dict[Waiter, asyncio.Task[TaskProcess]] = {}
         self._is_serving = False
         self._processes: set[TaskProcess] = set()
-        self._idle: list[TaskProcess] = []
+        self.idle: list[TaskProcess] = []
         self._exiting: dict[asyncio.Task[None], TaskProcess] = {}
         self._is_stopping = self._is_asked_to_stop = self._is_closed = False
         self._log_throttle = LogThrottle()
@@ -171,36 +174,94 @@ class ProcessPool:
         """The ids of the pool's processes."""
         return [process.pid for process in self._processes]
 
-    def resize(self, size: int, *, max_ready: int) -> None:
-        """Change the number of processes, and how many are kept ready. Surplus ones exit as soon as they are idle."""
-        while self._idle and len(self._processes) > size:
-            self._retire(self._idle.pop(0))
-        min_size = min(max_ready, size) if self._loads else 0
-        if (size, min_size) != (self.size, self._min_size):
-            self.size, self._min_size = size, min_size
+    @property
+    def count(self) -> int:
+        """The number of processes, including those that are starting."""
+        return self.busy + len(self.idle) + len(self._starting)
+
+    @property
+    def waiting_tasks(self) -> list[str]:
+        """The task of each job in the line."""
+        return [waiter.load.task_name for waiter in self._line]
+
+    @property
+    def may_grow(self) -> bool:
+        """Whether a further process may be started. False during a shutdown, and for a while after a failed start."""
+        return not self._is_stopping and SYSTEM_CLOCK.monotonic() >= self._next_start_at
+
+    @property
+    def unreachable(self) -> int:
+        """How many of its `size` processes the pool cannot start, even if all of its jobs only wait."""
+        is_capped = self._failed_starts or self._scaler.cap not in (None, Cap.CPUS)
+        return max(0, self.size - max(1, self.count)) if is_capped else 0
+
+    def resize(self, size: int) -> None:
+        """Change the upper bound. Surplus processes exit as soon as they are idle."""
+        if size != self.size:
+            self.size = size
+            self._trim()
             self._end_turn(0)
 
-    async def start(self, count: int, loads: Sequence[LoadRequest]) -> None:
-        """Keep `count` processes ready to run these tasks. Returns when they are, or when a shutdown begins.
+    async def start(self, loads: Sequence[LoadRequest], *, expected_bytes: int | None = None) -> None:
+        """Keep one process ready to run these tasks. Returns when it is, or when a shutdown begins.
+
+        If no process can run the tasks that name no executor, this clears `can_run_exclusive`.
+
+        Args:
+            loads: The tasks, which every later process imports too.
+            expected_bytes: The size of the first process. By default, it is assumed to be as large as this process.
 
         Raises:
-            EchoMQError: A process failed to start or to import the application.
+            EchoMQError: A task with `executor="process"` needs a process, which failed to start or to import it.
         """
-        self._min_size, self._loads = min(count, self.size), loads
+        self._loads, self._expected_bytes = loads, expected_bytes
+        self._scaler.start()
+        if all(load.is_exclusive for load in loads) and (reason := await self._scaler.explain_no_room(expected_bytes)):
+            LOG.warning("Not starting a task process: %s.", reason)
+            self._stop_exclusive()
         self._replenish()
-        starting = list(self._starting)
         while self._starting and not self._is_stopping:
-            await self._wait_for_change()
-            if error := next(filter(None, (task.result() for task in starting if task.done())), None):
+            (task,), is_required = self._starting, not any(load.is_exclusive for load in self._current_loads())
+            self._changed.clear()
+            await self._changed.wait()
+            if is_required and task.done() and (error := task.result()) is not None:
                 raise EchoMQError(
-                    f"{error}. Each task process imports the application again, so move what can only be done once,"
+                    f"{'The system refused to start a task process' if isinstance(error, EndAttempt) else error}."
+                    " Each task process imports the application again, so move what can only be done once,"
                     " such as listening on a port, to a lifespan, and pass --processes 1."
                 )
-        await self._measure_memory()
+        await self._scaler.measure()
+
+    async def add(self, count: int) -> None:
+        """Start further processes for the jobs in the line, and wait until each is ready or has failed."""
+        count = min(count, self.size - self.count) if self.may_grow else 0
+        if count > 0 and (loads := self._current_loads()):
+            await asyncio.wait([self._start_process(loads) for _ in range(count)])
+
+    def give_up(self, process: TaskProcess) -> None:
+        """Let an idle process exit without a replacement."""
+        self.idle.remove(process)
+        self._retire(process)
+
+    async def shrink(self) -> None:
+        """Give up all idle processes but one, and wait a bounded time for their memory to be free."""
+        await self._stop_surplus(keep=1)
+
+    async def maintain(self) -> None:
+        """Try again what has failed, and free the memory that a worker which is stopping has no use for."""
+        if self._is_stopping:
+            while self.idle:
+                self.give_up(self.idle[-1])
+        elif self.may_grow and not (self.can_run_exclusive or self._starting) and self.size:
+            # The cause may have been an outage, or the memory of the worker process that this one has replaced.
+            if await self._scaler.explain_no_room(self._expected_bytes) is None and self.may_grow:
+                self._start_process(self._loads)
+        elif self._line:
+            self._grow()
 
     async def read_stacks(self) -> dict[str, str]:
         """Return the stacks of the running jobs by job id. Can be awaited in any thread."""
-        busy = [process for process in self._processes.copy() if process.job_count and process not in self._idle]
+        busy = [process for process in self._processes.copy() if process.job_count and process not in self.idle]
         replies = await asyncio.gather(*(process.read_stack() for process in busy))
         return {job_id: stack for job_id, _, stack in (reply.partition("\n") for reply in replies)}
 
@@ -209,23 +270,28 @@ class ProcessPool:
         self._listeners.append(callback)
 
     def fetch_limit(self, unidentified: int, *, only_processes: bool) -> int:
-        """Return how many jobs to claim from a queue that has process tasks.
+        """Return how many jobs to claim from a queue whose jobs may need a process.
+
+        A pool that can grow claims a few more jobs than it has processes, to learn whether it should.
 
         The task of a job is only known after the claim. If the pool is full and the queue also has other tasks, the
         worker still claims one job at a time, so that the jobs of those tasks do not starve.
 
         Args:
             unidentified: The number of claimed jobs whose task is not known yet, and which may need a process.
-            only_processes: Whether all tasks of the queue are process tasks.
+            only_processes: Whether all jobs of the queue need a process.
         """
-        free = self.size - self.busy - len(self._line) - unidentified
+        capacity = ready = self.busy + len(self.idle)
+        if ready < self.size and self._fetch_pause is None and (not self._failed_starts or self.may_grow):
+            capacity += self._scaler.lookahead(ready, has_short_jobs=self.has_short_jobs)
+        free = min(capacity or 1, self.size) - self.busy - len(self._line) - unidentified
         if free > 0:
             return free
         return 0 if only_processes or unidentified or self._fetch_pause is not None else 1
 
     def acquire(self, waiter: Waiter) -> None:
         """Give a job a process that has imported its task. If an idle process has, that happens before this returns."""
-        self._line[waiter] = None
+        self._line[waiter] = False
         self._serve()
 
     def withdraw(self, waiter: Waiter) -> None:
@@ -242,14 +308,15 @@ class ProcessPool:
         """Take back a process that runs no job, and pass it to the next job unless it has to be replaced."""
         self.has_short_jobs = SYSTEM_CLOCK.monotonic() - process.sent_at < _SHORT_JOB_S
         # An interrupt raises an exception at any point of the task, which may have left the process's state corrupt.
-        if process.flags[SharedFlag.IS_INTERRUPTED]:
-            self._discard(process)
-        elif process.job_count == self._max_jobs or not process.has_standard_streams:
+        is_spent = process.flags[SharedFlag.IS_INTERRUPTED] or not process.has_standard_streams
+        if (process.needs_check and not self._scaler.check(process)) or self.busy > self.size:
             self._retire(process)
+        elif is_spent or process.job_count == self._max_jobs:
+            self._retire(process)
+            if self.may_grow and self.count <= self.size and (loads := self._current_loads()):
+                self._start_process(loads)
         else:
-            self._idle.append(process)
-            if self._waiting:
-                self._changed.set()
+            self.idle.append(process)
         self._end_turn()
 
     def discard(self, process: TaskProcess) -> None:
@@ -261,7 +328,7 @@ class ProcessPool:
         self.busy -= count
         if self._line:
             self._serve()
-        if len(self._processes) < self._min_size:
+        if not self._processes:
             self._replenish()
         self._notify_listeners()
 
@@ -271,41 +338,59 @@ class ProcessPool:
             return
         self._is_serving = True
         try:
-            while self._line and self.busy < self.size:
-                waiter, process = self._line.popitem(last=False)[0], self._pop_idle()
+            while self._line and (process := self._pop_idle()) is not None:
+                waiter = self._line.popitem(last=False)[0]
                 self.busy += 1
-                if process is not None and waiter.load.task_name in process.loaded_tasks:
+                process.task_name = name = waiter.load.task_name
+                if name in process.loaded_tasks:
                     waiter.on_process(process)
                 else:
-                    self._grow(waiter, process)
+                    self._load_for(waiter, process)
+            if self._line:
+                self._grow()
         finally:
             self._is_serving = False
 
-    def _grow(self, waiter: Waiter, idle: TaskProcess | None) -> None:
-        """Have the `idle` process import a job's task, or else the next process to start."""
+    def _grow(self) -> None:
+        """Respond to jobs that have to wait."""
+        if self.busy:
+            if self.busy < self.size:
+                self._scaler.watch_line()
+            return
+        self._replenish()
+        if self._starting and not self._line[oldest := next(iter(self._line))]:
+            self._line[oldest] = True
+            oldest.on_loading()
 
-        async def load() -> TaskProcess:
-            process = idle or await self._wait_for_idle()
-            if process is None or waiter.load.task_name not in process.loaded_tasks:
-                process = await self._load(waiter.load, process)
-            return process
+    def _load_for(self, waiter: Waiter, process: TaskProcess) -> None:
+        """Have a process import the task of the job that it was given."""
 
         def hand_over(task: asyncio.Task[TaskProcess]) -> None:
             is_waiting = self._loading.pop(waiter, None) is not None
             if (error := asyncio.CancelledError() if task.cancelled() else task.exception()) is None:
-                (waiter.on_process if is_waiting else self.release)(task.result())
+                (waiter.on_process if is_waiting else self.release)(process)
                 return
-            if idle in self._processes:  # The task was cancelled before it began.
-                self._idle.append(idle)
+            if process in self._processes:  # The task was cancelled before it began.
+                self.idle.append(process)
+            if is_waiting and isinstance(error, TaskProcessExitedError):
+                # An earlier job may have broken the process. A new process shows whether the import is at fault.
+                self._line[waiter], is_waiting = True, False
+                self._line.move_to_end(waiter, last=False)
+            elif is_waiting and waiter.load.is_exclusive and isinstance(error, EchoMQError | EndAttempt):
+                self._record_failed_start(error)
+                self._stop_exclusive(waiter.load)
+                error = EndAttempt(ReleaseAction())
             self._end_turn()
             if is_waiting:
                 waiter.on_error(error)
 
-        self._loading[waiter] = task = asyncio.create_task(load(), context=Context())
+        self._loading[waiter] = task = asyncio.create_task(self._load(waiter.load, process), context=Context())
         task.add_done_callback(hand_over, context=Context())
         waiter.on_loading()
 
     def _resume_fetching(self) -> None:
+        if self._fetch_pause is not None:
+            self._fetch_pause.cancel()
         self._fetch_pause = None
         self._notify_listeners()
 
@@ -324,12 +409,16 @@ class ProcessPool:
 
     async def stop_idle(self) -> None:
         """Let the idle processes exit gracefully, and wait a bounded time for them."""
-        self._min_size = 0
-        for task in self._starting:
+        self._is_stopping = True
+        await self._stop_surplus(keep=0)
+
+    async def _stop_surplus(self, *, keep: int) -> None:
+        starting = list(self._starting)[0 if self.idle else keep :]
+        for task in starting:
             task.cancel()
-        await asyncio.gather(*self._starting, return_exceptions=True)
-        while self._idle:
-            self._retire(self._idle.pop())
+        await asyncio.gather(*starting, return_exceptions=True)
+        while len(self.idle) > keep:
+            self.give_up(self.idle[0])
         if self._exiting:
             await asyncio.wait(
                 self._exiting, timeout=task_process.GRACEFUL_EXIT_TIMEOUT_S + task_process.LIVENESS_INTERVAL_S
@@ -337,10 +426,10 @@ class ProcessPool:
 
     def close(self) -> None:
         """Kill and reap all processes. Idempotent."""
-        self._is_closed = True
-        self._min_size = 0
+        self._is_closed = self._is_stopping = True
+        self._scaler.close()
         self._listeners.clear()
-        for task in filter(None, (self._measuring, *self._starting, *self._loading.values())):
+        for task in (*self._starting, *self._loading.values()):
             with contextlib.suppress(RuntimeError):  # The event loop is already closed.
                 task.cancel()
         for process in (*self._processes, *self._exiting.values()):
@@ -349,62 +438,98 @@ class ProcessPool:
             with contextlib.suppress(subprocess.TimeoutExpired):  # It is blocked in the kernel and will exit later.
                 process.wait_finished(task_process.EXIT_TIMEOUT_S)
         self._processes.clear()
-        self._idle.clear()
+        self.idle.clear()
+
+    def _current_loads(self) -> list[LoadRequest]:
+        """Return what a new process imports: the known tasks that it can run, and that of the oldest waiting job."""
+        loads = [load for load in self._loads if self.can_run_exclusive or not load.is_exclusive]
+        if self._line and (oldest := next(iter(self._line)).load).task_name not in {each.task_name for each in loads}:
+            loads.append(oldest)
+        return loads
 
     def _replenish(self) -> None:
-        """Start processes until there are `_min_size`. A failed start is not retried until the next job ends."""
-        if not self._is_stopping:
-            busy = self.busy - self._waiting
-            for _ in range(self._min_size - busy - len(self._idle) - len(self._starting)):
-                task = asyncio.create_task(self._add_idle(), context=Context())
-                self._starting.add(task)
-                task.add_done_callback(self._starting.discard)
-                task.add_done_callback(lambda _: self._changed.set())
+        """Start a process if there is none, and one is needed."""
+        is_allowed = self.size and not self._is_closed and (self._line or not self._is_stopping)
+        if is_allowed and not self.count and (loads := self._current_loads()):
+            self._start_process(loads)
 
-    async def _add_idle(self) -> Exception | None:
+    def _trim(self) -> None:
+        while self.idle and self.busy + len(self.idle) > self.size:
+            self.give_up(self.idle[0])
+
+    def _start_process(self, loads: Sequence[LoadRequest]) -> asyncio.Task[BaseException | None]:
+        def forget(task: asyncio.Task[BaseException | None]) -> None:
+            self._starting.discard(task)
+            self._changed.set()
+
+        self._starting.add(task := asyncio.create_task(self._add_idle(loads), context=Context()))
+        task.add_done_callback(forget)
+        return task
+
+    async def _add_idle(self, loads: Sequence[LoadRequest]) -> BaseException | None:
         """Start a process and have it import the tasks. Returns the error if that fails."""
-        process = None
         try:
-            for load in self._loads:
-                process = await self._load(load, process)
-        except EndAttempt:  # `_spawn` has logged it.
-            return OSError("The system refused to start a task process")
-        except EchoMQError as error:
-            LOG.error("Failed to start a task process: %s", error, exc_info=error.__cause__)
+            process = await self._spawn()
+            for load in loads:
+                await self._load(load, process)
+        except (EchoMQError, EndAttempt) as error:
+            self._starting.discard(asyncio.current_task())
+            self._handle_failed_start(error, loads)
             return error
-        assert process is not None
-        # Jobs take from the end of the list, and should prefer a process that has run jobs and has warmer caches.
-        self._idle.insert(0, process)
+        self._starting.discard(asyncio.current_task())
+        has_exclusive = any(load.is_exclusive for load in loads)
+        if has_exclusive and not self.can_run_exclusive:
+            LOG.info("A task process has started, so tasks that name no executor run in task processes again")
+            self.can_run_exclusive = True
+        if self.can_run_exclusive:
+            self._failed_starts, self._next_start_at = 0, -math.inf
+        self._scaler.add(process)
+        self.idle.insert(0, process)
+        self._trim()
+        self._serve()
+        self._resume_fetching()
         return None
 
-    async def _wait_for_idle(self) -> TaskProcess | None:
-        """Return the first process that is ready, or None if the caller has to start one."""
-        self._waiting += 1
-        try:
-            while (process := self._pop_idle()) is None and self._waiting <= len(self._starting):
-                await self._wait_for_change()
-        finally:
-            self._waiting -= 1
-        return process
+    def _handle_failed_start(self, error: BaseException, loads: Sequence[LoadRequest]) -> None:
+        """Stop growing for a while. The waiting jobs are only affected if no other process is going to run them."""
+        self._record_failed_start(error)
+        if self.count:
+            return
+        if exclusive := [load for load in loads if load.is_exclusive]:
+            self._stop_exclusive(exclusive[-1])
+            self._replenish()
+        elif self._line and (oldest := next(iter(self._line))).load.task_name in {load.task_name for load in loads}:
+            del self._line[oldest]
+            oldest.on_error(error)
+        self._serve()
+        self._notify_listeners()
 
-    async def _wait_for_change(self) -> None:
-        """Wait until a process has become idle or failed to start, or a shutdown begins."""
-        self._changed.clear()
-        await self._changed.wait()
+    def _record_failed_start(self, error: BaseException) -> None:
+        # `_spawn` has logged an `EndAttempt`. A pool with processes that work repeats the same failure unprompted.
+        if isinstance(error, EchoMQError) and not self._failed_starts:
+            outcome = f". The pool stays at {self.busy + len(self.idle)} of {self.size} for now" if self.busy else ""
+            LOG.error("Failed to start a task process: %s%s", error, outcome, exc_info=error.__cause__)
+        if (now := SYSTEM_CLOCK.monotonic()) >= self._next_start_at:
+            self._next_start_at = now + min(_MIN_START_PAUSE_S * 2 ** min(self._failed_starts, 20), _MAX_START_PAUSE_S)
+            self._failed_starts += 1
 
-    async def _load(self, request: LoadRequest, idle: TaskProcess | None) -> TaskProcess:
-        """Have the `idle` process import the task, or a new process if that is None, and return the process."""
-        process = idle or await self._spawn() or self._pop_idle()
-        if process is None:  # Another worker may have the resources to run the job.
-            raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS, cause=DeferCause(DeferReason.NO_PROCESS)))
+    def _stop_exclusive(self, failed: LoadRequest | None = None) -> None:
+        """Leave the tasks that name no executor to the worker process, until `maintain` gets a process for them."""
+        if failed is not None and not any(load.is_exclusive for load in self._loads):
+            self._loads = [*self._loads, failed]
+        self.can_run_exclusive = False
+        for waiter in [each for each in self._line if each.load.is_exclusive]:
+            del self._line[waiter]
+            waiter.on_error(EndAttempt(ReleaseAction()))
+        self._notify_listeners()
+
+    async def _load(self, request: LoadRequest, process: TaskProcess) -> TaskProcess:
+        """Have a process import a task, and return the process. If this raises, the process has left the pool."""
         try:
             result = await process.exchange(request, _refuse_update)
-        except BaseException as error:
+        except BaseException:
             self._discard(process)
-            if not (process.has_been_idle and isinstance(error, TaskProcessExitedError)):
-                raise
-            # A reused process has died. An earlier job may have broken it, so try again with a new process.
-            return await self._load(request, None)
+            raise
         if result.error is not None:
             # Do not reuse the process, because a second import would find half of the modules loaded.
             self._retire(process)
@@ -424,16 +549,16 @@ class ProcessPool:
         return process
 
     def _pop_idle(self) -> TaskProcess | None:
-        while self._idle:
-            process = self._idle.pop()
+        while self.idle:
+            process = self.idle.pop()
             if process.is_connected:
                 process.has_been_idle = True
                 return process
             self._discard(process)
         return None
 
-    async def _spawn(self) -> TaskProcess | None:
-        """Start a process. If the system refuses, return None after a delay."""
+    async def _spawn(self) -> TaskProcess:
+        """Start a process. If the system refuses, raise `EndAttempt` after a delay."""
         while len(self._exiting) > self.size:  # Slow exits must not let processes accumulate.
             await asyncio.wait(self._exiting, return_when=asyncio.FIRST_COMPLETED)
         if self._is_closed:
@@ -458,27 +583,13 @@ class ProcessPool:
                     hint,
                 )
             await asyncio.sleep(_SPAWN_RETRY_DELAY_S)
-            return None
+            # Another worker may have the resources to run the job.
+            raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS, cause=DeferCause(DeferReason.NO_PROCESS))) from None
         self._log_throttle.reset()
         self._processes.add(process)
         if self._is_stopping:
             self.announce_shutdown()
-        self._measuring = self._measuring or asyncio.create_task(self._keep_measuring(), context=Context())
         return process
-
-    async def _keep_measuring(self) -> None:
-        while True:
-            started_at = SYSTEM_CLOCK.monotonic()
-            await self._measure_memory()
-            pause_s = (SYSTEM_CLOCK.monotonic() - started_at) * _MEMORY_PAUSE_FACTOR
-            await asyncio.sleep(min(max(_MIN_MEMORY_PAUSE_S, pause_s), _MAX_MEMORY_PAUSE_S))
-
-    async def _measure_memory(self) -> None:
-        try:
-            sizes = await run_in_thread(partial(private_bytes, self.pids))
-        except RuntimeError:  # The system cannot start another thread.
-            return
-        TASK_PROCESS_BYTES.update((pid, sizes[pid]) for pid in self.pids if pid in sizes)
 
     def _discard(self, process: TaskProcess) -> None:
         """Kill a process and reap it in the background."""
@@ -492,6 +603,7 @@ class ProcessPool:
 
     def _remove(self, process: TaskProcess, exited: Coroutine[Any, Any, None]) -> None:
         self._processes.discard(process)
+        self._scaler.remove(process)
         waiter = asyncio.create_task(exited)
         self._exiting[waiter] = process
         waiter.add_done_callback(self._exiting.pop)

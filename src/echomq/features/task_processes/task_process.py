@@ -5,6 +5,7 @@ import contextlib
 import math
 import mmap
 import os
+import select
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
@@ -115,6 +116,8 @@ class TaskProcess(asyncio.Protocol):
             the cause.
         has_standard_streams: False once a task has closed stdin, stdout or stderr.
         sent_at: The monotonic time of the latest request.
+        task_name: The task of its latest job.
+        needs_check: Whether the pool's scaler wants to measure the process before its next job.
     """
 
     def __init__(self, child: ChildInterpreter | ForkedChild, flags: mmap.mmap, setup_s: float) -> None:
@@ -124,6 +127,8 @@ class TaskProcess(asyncio.Protocol):
         self.has_been_idle = False
         self.has_standard_streams = True
         self.sent_at = -math.inf
+        self.task_name = ""
+        self.needs_check = True
         self._popen = child.popen
         self._liveness_pipe = child.liveness_pipe
         self._loop = asyncio.get_running_loop()
@@ -192,6 +197,15 @@ class TaskProcess(asyncio.Protocol):
     def is_connected(self) -> bool:
         """Whether the socket is still open."""
         return not self._transport.is_closing()
+
+    @property
+    def has_unread_data(self) -> bool:
+        """Whether the process has sent something, or has gone, and the event loop has yet to notice."""
+        if not self.is_connected:
+            return True
+        poller = select.poll()
+        poller.register(self._transport.get_extra_info("socket"), select.POLLIN)
+        return bool(poller.poll(0))
 
     @property
     def pid(self) -> int:

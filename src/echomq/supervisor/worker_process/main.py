@@ -62,6 +62,7 @@ from echomq.features.task_processes import process_main
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.features.task_processes.fork_server import ForkClient, start_fork_server
 from echomq.features.task_processes.open_files import flush_all_files
+from echomq.features.task_processes.scaler import ScalingOptions
 from echomq.features.task_processes.subprocesses import (
     SETUP_HOOK_VARIABLE,
     exit_with_parent,
@@ -95,6 +96,7 @@ from echomq.supervisor.worker_process.monitors import (
     HealthMonitor,
     Monitor,
     enforce_memory_limit,
+    report_job_memory,
     return_freed_memory,
     run_monitors,
 )
@@ -313,6 +315,11 @@ class _WorkerProcess:
             control=start.assignment.control,
             on_control=channel.send,
             isolation=self._isolation,
+            scaling=ScalingOptions(
+                max_memory_bytes=config.max_memory_bytes,
+                supervisor_pid=start.assignment.supervisor_pid,
+                worker_processes=config.processes or 1,
+            ),
         )
         self._worker = CommandLineWorker(self._app, self._queues, config, supervision, self._siblings)
         self._health = HealthMonitor(
@@ -353,7 +360,7 @@ class _WorkerProcess:
 
     def _create_monitors(self) -> list[Monitor]:
         monitors = [self._health.run(self._retire), self._tick(), self._crash_if_cancelled()]
-        monitors.append(return_freed_memory(self._worker))
+        monitors += [return_freed_memory(self._worker), report_job_memory(self._table)]
         if self._config.max_memory_bytes is not None:
             monitors.append(enforce_memory_limit(self._config.max_memory_bytes, self._reason, self._handed_over))
         if state_of(self._app).session.sync.credentials is not None:

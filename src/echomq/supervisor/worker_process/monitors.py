@@ -15,7 +15,16 @@ from typing import Any, Final, TypeAlias
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.event_loop import run_in_thread
 from echomq.app import EchoMQ, state_of
-from echomq.engine.worker.stats import TRIM_THRESHOLD_BYTES, ConsumerHealth, allocated_bytes, rss_bytes, trim_memory
+from echomq.engine.worker.job_table import JobTable, RecordState, TableField
+from echomq.engine.worker.stats import (
+    TASK_PROCESS_BYTES,
+    TRIM_THRESHOLD_BYTES,
+    ConsumerHealth,
+    allocated_bytes,
+    rss_bytes,
+    trim_memory,
+)
+from echomq.protocol.ids import JobId
 from echomq.supervisor.exit import WorkerExitCode
 from echomq.supervisor.health import HealthReport
 from echomq.supervisor.log_config import LOG
@@ -53,18 +62,38 @@ async def run_monitors(reason: ExitReason, monitors: Sequence[Monitor]) -> Async
 
 
 async def enforce_memory_limit(max_bytes: int, reason: ExitReason, started: asyncio.Event) -> None:
-    """Have the worker finish its jobs and be replaced once it and its task processes exceed `max_bytes`."""
+    """Have the worker finish its jobs and be replaced once it and its largest task process exceed `max_bytes`."""
     # An excess at startup is reported as an error elsewhere, because every replacement would exceed the limit too.
     await started.wait()
     while True:
-        if (used := rss_bytes()) > max_bytes:
+        if (used := _irreducible_bytes()) > max_bytes:
             await run_in_thread(trim_memory)  # Memory that is already free is no reason to replace the process.
-            used = rss_bytes()
+            used = _irreducible_bytes()
         if used > max_bytes:
             break
         await asyncio.sleep(_MEMORY_CHECK_INTERVAL_S)
     LOG.warning("Replacing this process: using %.0f MiB of memory, limit is %.0f MiB", used / 2**20, max_bytes / 2**20)
     reason.request_stop("memory limit reached", WorkerExitCode.LIMIT_REACHED)
+
+
+def _irreducible_bytes() -> int:
+    """Return the memory that remains if the pool gives up all task processes but the largest."""
+    return rss_bytes() - sum(sorted(TASK_PROCESS_BYTES.values())[:-1])
+
+
+async def report_job_memory(table: JobTable) -> None:
+    """Keep `RUNNING_JOB_BYTES` up to date for the jobs that run in this process itself."""
+    previous = allocated_bytes()
+    sizes_at_start: dict[tuple[JobId, int], int] = {}
+    while True:
+        await asyncio.sleep(_MEMORY_CHECK_INTERVAL_S)
+        running = [(each.job_id, int(each.token)) for each in table.records() if each.state is RecordState.RUNNING]
+        size = allocated_bytes()
+        # If a job has ended since the previous size was read, the growth may be a model that the job has left behind.
+        before = previous if sizes_at_start.keys() <= set(running) else size
+        sizes_at_start = {job: sizes_at_start.get(job, before) for job in running}
+        table[TableField.RUNNING_JOB_BYTES] = max(0, size - min(sizes_at_start.values(), default=size))
+        previous = size
 
 
 async def return_freed_memory(worker: CommandLineWorker) -> None:

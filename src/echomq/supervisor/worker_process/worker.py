@@ -51,8 +51,6 @@ class CommandLineWorker(ManagedWorker):
         siblings: Siblings | None = None,
     ) -> None:
         options = config.options
-        if options.process_pool_size is None:
-            options = replace(options, process_pool_size=options.concurrency)
         if config.burst:
             options = replace(options, poll_interval=_BURST_POLL_INTERVAL_S / poll_scale(app, queues))
         super().__init__(

@@ -105,7 +105,7 @@ class TestStartingAhead:
         request = request_for(cpu_tasks.pid)
         assert request.load is not None
         async with open_pool(max_jobs=1) as pool:
-            await pool.start(10, [request.load])
+            await pool.start([request.load])
             (first,) = pool.pids
             assert await get_pid(pool) == first
             await eventually(lambda: bool(pool.pids))
@@ -115,7 +115,7 @@ class TestStartingAhead:
         request = request_for(cpu_tasks.pid)
         assert request.load is not None
         async with open_pool() as pool:
-            await pool.start(1, [request.load])
+            await pool.start([request.load])
             os.kill(pool.pids[0], signal.SIGKILL)
             assert await run(pool, request) == ReleaseAction()
 

@@ -68,8 +68,8 @@ class TaskProcessPool(Protocol):
     def busy(self) -> int:
         """The processes that have a job."""
 
-    def resize(self, size: int, *, max_ready: int) -> None:
-        """Change how many jobs it runs at once, and how many processes it keeps ready."""
+    def resize(self, size: int) -> None:
+        """Change how many processes it may have."""
 
 
 class Placement:
@@ -277,8 +277,9 @@ class Placement:
         if self._consumers[0].run_queue.concurrency != self._part:
             for consumer in self._consumers:
                 consumer.run_queue.resize(self._part)
-        if (processes := self._processes) is not None and (total := self._options.process_pool_size):
-            processes.resize(self._siblings.task_process_limit(total), max_ready=1)
+        if (processes := self._processes) is not None:
+            total = self._options.process_pool_size or max(self.concurrency, self._siblings.kept)
+            processes.resize(self._siblings.task_process_limit(total))
             self._own[TASK_PROCESSES] = max(processes.size, processes.busy)
 
     def _update_within(self, delay_s: float) -> None:

@@ -1,0 +1,120 @@
+"""Reads how much memory is free and what processes are doing, for the pool of task processes and the supervisor."""
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from echomq.engine.worker.stats import read_memory
+from echomq.features.task_processes.subprocesses import list_cgroups
+
+MIB: Final = 2**20
+
+# For versions 2 and 1 of control groups: the files with limits, the file with the use, and the prefix in `memory.stat`.
+_MEMORY_FILES: Final = (
+    (("memory.max", "memory.high"), "memory.current", ""),
+    (("memory.limit_in_bytes",), "memory.usage_in_bytes", "total_"),
+)
+_NO_LIMIT_BYTES: Final = 2**60
+"""Version 1 shows a number above this for a group without a limit."""
+
+
+def available_memory(pids: Collection[int], root: Path = Path("/")) -> int | None:
+    """Return the free bytes of the machine or the container, whichever has fewer, or None if nothing can be read.
+
+    Cached files count as free, because the system drops them when it needs room.
+
+    Args:
+        pids: If a control group shows a limit but not its use, these processes and their descendants count as the use.
+        root: Replaced by tests.
+    """
+    amounts = []
+    with contextlib.suppress(Exception):  # /proc may be restricted.
+        amounts.append(psutil.virtual_memory().available)
+
+    @cache
+    def measure_use() -> int:
+        return sum(read_memory(pid).proportional for pid in {*pids, *list_descendants(pids, list_children())})
+
+    for directory in dict.fromkeys(list_cgroups("memory", root)):
+        amounts += _read_free_bytes(directory, measure_use)
+    return min(amounts, default=None)
+
+
+def _read_free_bytes(directory: Path, measure_use: Callable[[], int]) -> Iterable[int]:
+    stats: dict[str, int] = {}
+    with contextlib.suppress(OSError, ValueError):  # Some sandboxes lack the file.
+        stats = {name: int(size) for name, size in map(str.split, (directory / "memory.stat").read_text().splitlines())}
+    for limit_names, usage_name, prefix in _MEMORY_FILES:
+        limits = [_read_number(directory / name) for name in limit_names]
+        if prefix:  # Version 1 also reports the limits of ancestors that the container does not show.
+            limits.append(stats.get("hierarchical_memory_limit"))
+        if (limit := min(filter(None, limits), default=_NO_LIMIT_BYTES)) >= _NO_LIMIT_BYTES:
+            continue
+        if usage := _read_number(directory / usage_name):
+            usage -= sum(stats.get(f"{prefix}{name}", 0) for name in ("active_file", "inactive_file"))
+        yield max(0, limit - (usage or measure_use()))
+
+
+def _read_number(path: Path) -> int | None:
+    try:
+        return int(path.read_text())
+    except (OSError, ValueError):  # Without a limit, version 2 has the word "max".
+        return None
+
+
+def list_children() -> dict[int, list[int]]:
+    """Return the children of every process. This reads a file for each process of the machine."""
+    children: dict[int, list[int]] = defaultdict(list)
+    with contextlib.suppress(Exception):  # /proc may be restricted.
+        for pid in psutil.pids():
+            with contextlib.suppress(psutil.Error):
+                children[psutil.Process(pid).ppid()].append(pid)
+    return children
+
+
+def list_descendants(
+    pids: Collection[int], children: Mapping[int, list[int]], excluded: Collection[int] = ()
+) -> list[int]:
+    """Return the descendants of these processes, without the `excluded` processes and theirs."""
+    found, pending, seen = [], list(pids), {*pids, *excluded}
+    while pending:
+        for child in children.get(pending.pop(), ()):
+            if child not in seen:
+                seen.add(child)
+                found.append(child)
+                pending.append(child)
+    return found
+
+
+def resident_bytes(pid: int) -> int:
+    """Return the resident memory of a process, or 0 if it cannot be read. Much faster than `read_memory`."""
+    try:
+        return psutil.Process(pid).memory_info().rss
+    except Exception:  # It has exited, or /proc is restricted.
+        return 0
+
+
+def is_computing(pid: int, cpu_times: dict[int, float]) -> bool:
+    """Return whether a thread of the process is using a CPU, or would if one were free. True if that is unknown.
+
+    Only Linux shows the states of threads. Elsewhere, a process counts as computing if it has used 5 ms of CPU time
+    since the last call with the same `cpu_times`.
+    """
+    try:
+        if psutil.LINUX:
+            threads = Path(f"/proc/{pid}/task")
+            # A thread that waits for a disk (D) may be short of memory, so it is no reason for more processes either.
+            return _is_runnable(threads / str(pid)) or any(map(_is_runnable, threads.iterdir()))
+        previous, cpu_times[pid] = cpu_times.get(pid, 0.0), sum(psutil.Process(pid).cpu_times()[:2])
+        return cpu_times[pid] - previous >= 0.005
+    except Exception:  # It has exited, or /proc is restricted.
+        return True
+
+
+def _is_runnable(thread: Path) -> bool:
+    return (thread / "stat").read_bytes().rpartition(b")")[2].split()[0] in (b"R", b"D")

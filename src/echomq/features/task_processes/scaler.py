@@ -1,0 +1,400 @@
+"""Watches a pool of task processes, and makes it grow and shrink. `scaling.py` has the decisions.
+
+The worker claims a few more jobs than it has free processes, so a backlog on the server shows as jobs in the pool's
+line. While jobs are in the line, the scaler samples what the running jobs do. It also measures the memory every second.
+"""
+
+import asyncio
+import contextlib
+import logging
+import math
+import os
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from contextvars import Context
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NamedTuple, Protocol, TypeVar
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.event_loop import run_in_thread
+from echomq.engine.worker.job_table import JobTable, TableField
+from echomq.engine.worker.log import LOG
+from echomq.engine.worker.stats import TASK_PROCESS_BYTES, MemoryUse, read_memory, rss_bytes
+from echomq.features.task_processes import machine, scaling
+from echomq.features.task_processes.machine import MIB
+from echomq.features.task_processes.scaling import Cap, Memory, ProcessUse, Room, RunningJob
+from echomq.features.task_processes.subprocesses import available_cpus
+from echomq.features.task_processes.task_process import TaskProcess
+
+T = TypeVar("T")
+
+_SAMPLE_INTERVAL_S: Final = 0.025
+_SAMPLES_BEFORE_GROWTH: Final = 5
+"""Jobs have kept waiting when this many more samples have found some in the line than have found none."""
+_SAMPLES_BETWEEN_STEPS: Final = 2
+_MAX_BYTES_GAINED_PER_S: Final = 20 * MIB
+_MEMORY_INTERVAL_S: Final = 1.0
+_MAX_MEASUREMENT_AGE_S: Final = 10.0
+"""A full measurement is slow, so it is only repeated sooner than this if a process has changed its resident size."""
+_MEMORY_PAUSE_FACTOR: Final = 20
+"""Measuring takes time in proportion to the memory, so the pause after it is this many times as long."""
+_THREAD_CURE: Final = 'give thread-safe tasks executor="thread"'
+_CAP_MESSAGES: Final = {
+    Cap.CPUS: "their jobs keep the CPUs busy. --process-pool-size N overrides this",
+    Cap.PROCESS_SIZE: (
+        "a process takes {needed} MiB, which is more than {largest} MiB."
+        f" Pass --process-pool-size N to copy it anyway, or {_THREAD_CURE}"
+    ),
+    Cap.FREE_MEMORY: (
+        "another process may take {needed} MiB of the {free} MiB that are free, which leaves too little."
+        f" Add memory, pass --preload, or {_THREAD_CURE}"
+    ),
+    Cap.MAX_MEMORY: f"another process may take {{needed}} MiB, which exceeds --max-memory. Raise it, or {_THREAD_CURE}",
+}
+
+
+class ScalingOptions(NamedTuple):
+    """What limits a pool besides its upper bound.
+
+    Attributes:
+        is_size_chosen: Whether the user has chosen the bound. It then replaces the limits by CPUs and process size.
+        max_memory_bytes: `--max-memory`.
+        supervisor_pid: Its descendants count toward a memory limit whose use is hidden.
+        worker_processes: How many worker processes, each with a pool, share the CPUs.
+    """
+
+    is_size_chosen: bool = False
+    max_memory_bytes: int | None = None
+    supervisor_pid: int | None = None
+    worker_processes: int = 1
+
+
+class ScaledPool(Protocol):
+    """What the scaler needs of a `ProcessPool`."""
+
+    size: int
+    idle: list[TaskProcess]
+
+    @property
+    def count(self) -> int:
+        """The number of processes, including those that are starting."""
+
+    @property
+    def waiting_tasks(self) -> list[str]:
+        """The task of each job in the line."""
+
+    @property
+    def may_grow(self) -> bool:
+        """Whether further processes may be started at all."""
+
+    async def add(self, count: int) -> None:
+        """Start processes, and wait until each is ready or has failed."""
+
+    def give_up(self, process: TaskProcess) -> None:
+        """Let an idle process exit without a replacement."""
+
+    async def maintain(self) -> None:
+        """Do the pool's periodic work, after each measurement."""
+
+
+class _Measurement(NamedTuple):
+    """The memory of a process, and the unshared bytes of each program that it has started."""
+
+    own: MemoryUse
+    programs: dict[int, int]
+
+
+@dataclass(slots=True)
+class _Usage:
+    """What is known of one process that is ready."""
+
+    resting_resident_bytes: int  # When it last had no job.
+    latest: _Measurement = field(default_factory=lambda: _Measurement(MemoryUse(0, 0, 0), {}))
+    measured_job_count: int = 0
+    lasting_programs: Collection[int] = ()  # Those that have outlived a job, such as a browser.
+    is_surplus: bool = False
+    seen_job_count: int = 0
+    used_at: float = field(default_factory=SYSTEM_CLOCK.monotonic)
+
+    @property
+    def size_bytes(self) -> int:
+        return self.latest.own.private + sum(self.latest.programs.values())
+
+    @property
+    def resting_bytes(self) -> int:
+        own, programs = self.latest
+        lasting = sum(programs[pid] for pid in self.lasting_programs)
+        return max(0, self.resting_resident_bytes - (own.resident - own.private)) + lasting
+
+
+class Scaler:
+    """Sizes one pool. Must be used from the event loop.
+
+    Attributes:
+        cap: What kept the pool from growing when jobs last waited, unless that has changed since.
+    """
+
+    def __init__(self, pool: ScaledPool, options: ScalingOptions, job_table: JobTable | None) -> None:
+        self.cap: Cap | None = None
+        self._pool = pool
+        self._options = options
+        self._job_table = job_table
+        self._cpus = math.ceil(available_cpus() / options.worker_processes)
+        self._usage: dict[TaskProcess, _Usage] = {}
+        self._measured_tasks: set[str] = set()
+        self._process_bytes = 0
+        self._is_full = False  # Whether the cap applies to every job, so that claiming further jobs is pointless.
+        self._logged: set[Cap | None] = set()
+        self._measured_at = self._next_decision_at = -math.inf
+        self._watching: asyncio.Task[None] | None = None
+        self._measuring: asyncio.Task[None] | None = None
+
+    def lookahead(self, ready: int, *, has_short_jobs: bool) -> int:
+        """Return how many jobs to claim beyond the `ready` processes. Those jobs show whether the pool should grow."""
+        if self.cap is None:
+            return scaling.GROWTH_FACTOR * ready
+        return ready if has_short_jobs else int(not self._is_full)
+
+    def add(self, process: TaskProcess) -> None:
+        """Begin to watch a process that has become ready."""
+        self._usage[process] = _Usage(machine.resident_bytes(process.pid))
+        self.start()
+
+    def remove(self, process: TaskProcess) -> None:
+        """Forget a process that is exiting."""
+        self._usage.pop(process, None)
+
+    def start(self) -> None:
+        """Begin the periodic measurements. Idempotent."""
+        self._measuring = self._measuring or asyncio.create_task(self._keep_measuring(), context=Context())
+
+    def close(self) -> None:
+        """Cancel the background work."""
+        for task in filter(None, (self._watching, self._measuring)):
+            with contextlib.suppress(RuntimeError):  # The event loop is already closed.
+                task.cancel()
+
+    def check(self, process: TaskProcess) -> bool:
+        """Measure a process with `needs_check` between two jobs, and return whether the pool should keep it."""
+        process.needs_check = False
+        if (usage := self._usage.get(process)) is None:
+            return True
+        usage.resting_resident_bytes = machine.resident_bytes(process.pid)
+        self._measured_tasks.add(process.task_name)
+        self._publish()
+        return not usage.is_surplus or len(self._usage) == 1
+
+    def watch_line(self) -> None:
+        """Sample the pool until jobs have stopped waiting. Call this whenever a job has to wait."""
+        if self._watching is None and not self._is_full:
+            self._watching = asyncio.create_task(self._watch_line(), context=Context())
+
+    async def explain_no_room(self, expected_bytes: int | None) -> str | None:
+        """Return why a first process does not fit, if it does not. By default, it is as large as this process."""
+        self._process_bytes = max(self._process_bytes, expected_bytes or await _off_loop(measure_own_size))
+        memory = await self._read_memory()
+        room = scaling.find_room(memory, copies_large=self._options.is_size_chosen, wanted=1)
+        return None if room.cap is None else _describe(room, memory)
+
+    # Growing
+
+    async def _watch_line(self) -> None:
+        try:
+            samples = _SAMPLES_BEFORE_GROWTH
+            while self._usage and self._pool.count < self._pool.size and self._pool.may_grow and not self._is_full:
+                if (running := await self._sample(samples)) is None:
+                    return
+                samples = _SAMPLES_BETWEEN_STEPS if await self._grow(running) else _SAMPLES_BEFORE_GROWTH
+        finally:
+            self._watching = None
+
+    async def _sample(self, needed: int) -> dict[TaskProcess, RunningJob] | None:
+        """Describe the running jobs once other jobs have kept waiting. Returns None if those have stopped waiting."""
+        began_at, score = SYSTEM_CLOCK.monotonic(), 0
+        sizes: dict[TaskProcess, int] = {}
+        cpu_times: dict[int, float] = {}
+        busy: Counter[TaskProcess] = Counter()
+        computing: Counter[TaskProcess] = Counter()
+        while score < needed:
+            await asyncio.sleep(_SAMPLE_INTERVAL_S)
+            if (score := score + (1 if self._pool.waiting_tasks else -1)) < 0:
+                return None
+            for process in self._usage.keys() - self._pool.idle:
+                if process not in sizes:
+                    sizes[process], process.needs_check = machine.resident_bytes(process.pid), True
+                busy[process] += 1
+                # A process that has sent its result sleeps, but its job does not wait for anything.
+                computing[process] += machine.is_computing(process.pid, cpu_times) or process.has_unread_data
+        now = SYSTEM_CLOCK.monotonic()
+        max_gain = _MAX_BYTES_GAINED_PER_S * (now - began_at)
+        return {
+            process: RunningJob(
+                process.task_name,
+                age_s=now - process.sent_at,
+                computing=computing[process] / busy[process],
+                is_first=(is_first := process.task_name not in self._measured_tasks),
+                is_growing=is_first and machine.resident_bytes(process.pid) - sizes[process] > max_gain,
+            )
+            for process in self._usage.keys() - self._pool.idle
+        }
+
+    async def _grow(self, running: dict[TaskProcess, RunningJob]) -> bool:
+        """Add the processes that are of use and fit, and return whether there were any."""
+        waiting = self._pool.waiting_tasks
+        if not self._count_wanted(list(running.values()), waiting) or SYSTEM_CLOCK.monotonic() < self._next_decision_at:
+            return False
+        await self.measure()
+        memory = await self._read_memory()
+        jobs = []
+        for process, job in running.items():
+            if (usage := self._usage.get(process)) is not None:
+                # A job may wait for a program that computes, such as ffmpeg.
+                is_busy = any(machine.is_computing(pid, {}) for pid in usage.latest.programs)
+                jobs.append(job._replace(size_bytes=usage.size_bytes, computing=max(job.computing, is_busy)))
+        room = Room(0, None, 0)
+        if wanted := self._count_wanted(jobs, waiting):
+            room = scaling.find_room(memory, jobs, waiting, copies_large=self._options.is_size_chosen, wanted=wanted)
+            self._set_cap(room, memory)
+        if not room.processes:
+            if room.cap is not None or not wanted:  # The obstacle may last for days, and measuring is slow.
+                self._next_decision_at = SYSTEM_CLOCK.monotonic() + _MEMORY_INTERVAL_S
+            return False
+        LOG.debug("Starting task processes: %d more, because jobs keep waiting", room.processes)
+        await self._pool.add(room.processes)
+        return True
+
+    def _count_wanted(self, running: Sequence[RunningJob], waiting: Sequence[str]) -> int:
+        count, size = self._pool.count, self._pool.size
+        cpus = size if self._options.is_size_chosen else self._cpus
+        wanted = scaling.count_wanted(count, running, waiting, size=size, cpus=cpus)
+        if not wanted and cpus <= count < size:
+            self._set_cap(Room(0, Cap.CPUS, 0), Memory(0))
+        return wanted
+
+    def _set_cap(self, room: Room, memory: Memory) -> None:
+        self.cap = room.cap
+        self._is_full = room.cap not in (None, Cap.CPUS) and not self._fits_another(memory)
+        if room.cap is not None and room.cap not in self._logged:
+            self._logged.add(room.cap)
+            level = logging.INFO if room.cap is Cap.CPUS else logging.WARNING
+            message = "Task processes are limited to %d of %d, although jobs are waiting: %s."
+            LOG.log(level, message, self._pool.count, self._pool.size, _describe(room, memory))
+
+    def _fits_another(self, memory: Memory) -> bool:
+        return scaling.find_room(memory, copies_large=self._options.is_size_chosen, wanted=1).cap is None
+
+    # Measuring and shrinking
+
+    async def _keep_measuring(self) -> None:
+        pause_s = _MEMORY_INTERVAL_S
+        while True:
+            await asyncio.sleep(pause_s)
+            started_at = SYSTEM_CLOCK.monotonic()
+            for process, usage in self._usage.items():
+                process.needs_check = True
+                if process.job_count != usage.seen_job_count or process not in self._pool.idle:
+                    usage.seen_job_count, usage.used_at = process.job_count, started_at
+            if self._is_outdated(started_at):
+                await self.measure()
+            if len(self._usage) > 1 or self.cap not in (None, Cap.CPUS):
+                self._shrink(await self._read_memory())
+            elif self._pool.idle:
+                self.cap = None
+            pause_s = (SYSTEM_CLOCK.monotonic() - started_at) * _MEMORY_PAUSE_FACTOR
+            pause_s = min(max(_MEMORY_INTERVAL_S, pause_s), _MAX_MEASUREMENT_AGE_S)
+            await self._pool.maintain()
+
+    def _is_outdated(self, now: float) -> bool:
+        is_old = now > self._measured_at + _MAX_MEASUREMENT_AGE_S
+        return any(
+            (is_old and usage.used_at > self._measured_at)
+            or abs(machine.resident_bytes(process.pid) - usage.latest.own.resident) > MIB
+            for process, usage in self._usage.items()
+        )
+
+    def _shrink(self, memory: Memory) -> None:
+        now, idle, usages = SYSTEM_CLOCK.monotonic(), self._pool.idle, list(self._usage.items())
+        uses = [ProcessUse(usage.size_bytes, now - usage.used_at if each in idle else None) for each, usage in usages]
+        surplus = scaling.choose_surplus(uses, memory.excess_bytes)
+        if surplus and memory.excess_bytes and None not in self._logged:
+            self._logged.add(None)
+            limit = "--max-memory is exceeded" if (memory.allowed_bytes or 0) < 0 else "the memory is running out"
+            LOG.warning("Giving up %d of %d task processes, because %s", len(surplus), len(usages), limit)
+        for position, (process, usage) in enumerate(usages):
+            usage.is_surplus = position in surplus
+            process.needs_check = True
+            if usage.is_surplus and process in idle:
+                self._pool.give_up(process)
+        if self._fits_another(memory) and (self._is_full or idle):
+            self.cap, self._is_full = None, False
+
+    async def measure(self) -> None:
+        """Measure all processes that are ready, which takes about 10 ms per GiB."""
+        self._measured_at = SYSTEM_CLOCK.monotonic()
+        job_counts = {process: process.job_count for process in self._usage}
+        idle = set(self._pool.idle)
+        measured = await _off_loop(partial(_measure_processes, [process.pid for process in job_counts]))
+        for (process, job_count), latest in zip(job_counts.items(), measured, strict=True):
+            if (usage := self._usage.get(process)) is None or not latest.own.resident:
+                continue
+            if process in idle and process.job_count == job_count:
+                usage.resting_resident_bytes, lasting = latest.own.resident, set(latest.programs)
+            else:
+                usage.resting_resident_bytes = min(usage.resting_resident_bytes, latest.own.resident)
+                is_next_job = job_count != usage.measured_job_count
+                lasting = latest.programs.keys() & (usage.latest.programs if is_next_job else usage.lasting_programs)
+            usage.latest, usage.measured_job_count, usage.lasting_programs = latest, process.job_count, lasting
+            TASK_PROCESS_BYTES[process.pid] = latest.own.private
+        self._publish()
+
+    def _publish(self) -> None:
+        """Update the size of a new process, and tell the supervisor what a replacement of this worker does not need."""
+        measured = [usage for usage in self._usage.values() if usage.latest.own.resident]
+        self._process_bytes = max((usage.resting_bytes for usage in measured), default=self._process_bytes)
+        if self._job_table is not None:
+            total = sum(usage.size_bytes for usage in measured)
+            self._job_table[TableField.EXTRA_POOL_BYTES] = max(0, total - self._process_bytes)
+
+    async def _read_memory(self) -> Memory:
+        pids = [os.getpid(), *filter(None, [self._options.supervisor_pid]), *(each.pid for each in self._usage)]
+        free, limit = await _off_loop(partial(machine.available_memory, pids)), self._options.max_memory_bytes
+        # A process that has yet to run a job has yet to load what the others hold.
+        young = [usage for process, usage in self._usage.items() if not process.job_count]
+        reserved = sum(max(0, self._process_bytes - usage.size_bytes) for usage in young)
+        reserved += self._process_bytes * max(0, self._pool.count - len(self._usage))
+        allowed = None if limit is None else limit - rss_bytes() - reserved
+        table = self._job_table
+        if table is not None and table[TableField.IS_BEING_REPLACED] and not table[TableField.REPLACEMENT_HAS_FAILED]:
+            reserved += 2 * self._process_bytes  # For the new worker process and its first task process.
+        return Memory(self._process_bytes, None if free is None else max(0, free - reserved), allowed)
+
+
+def measure_own_size() -> int:
+    """Return the memory that this process and its programs do not share, which a copy would take again."""
+    ((own, programs),) = _measure_processes([os.getpid()])
+    return own.private + sum(size for pid, size in programs.items() if pid not in TASK_PROCESS_BYTES)
+
+
+def _measure_processes(pids: Sequence[int]) -> list[_Measurement]:
+    children = machine.list_children()
+    return [
+        _Measurement(
+            read_memory(pid), {each: read_memory(each).private for each in machine.list_descendants([pid], children)}
+        )
+        for pid in pids
+    ]
+
+
+def _describe(room: Room, memory: Memory) -> str:
+    assert room.cap is not None
+    return _CAP_MESSAGES[room.cap].format(
+        needed=room.needed_bytes // MIB, free=(memory.free_bytes or 0) // MIB, largest=scaling.MAX_PROCESS_BYTES // MIB
+    )
+
+
+async def _off_loop(read: Callable[[], T]) -> T:
+    try:
+        return await run_in_thread(read)
+    except RuntimeError:  # The system cannot start another thread.
+        return read()
