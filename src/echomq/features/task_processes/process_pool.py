@@ -216,7 +216,7 @@ class ProcessPool:
         """
         self._loads, self._expected_bytes = loads, expected_bytes
         self._scaler.start()
-        if all(load.is_exclusive for load in loads) and (reason := await self._scaler.explain_no_room(expected_bytes)):
+        if any(load.is_exclusive for load in loads) and (reason := await self._scaler.explain_no_room(expected_bytes)):
             LOG.warning("Not starting a task process: %s.", reason)
             self._stop_exclusive()
         self._replenish()

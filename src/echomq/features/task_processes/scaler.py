@@ -144,6 +144,7 @@ class Scaler:
         self._usage: dict[TaskProcess, _Usage] = {}
         self._measured_tasks: set[str] = set()
         self._process_bytes = 0
+        self._uncopied_bytes: int | None = None  # How much larger this process is than a task process.
         self._is_full = False  # Whether the cap applies to every job, so that claiming further jobs is pointless.
         self._logged: set[Cap | None] = set()
         self._measured_at = self._next_decision_at = -math.inf
@@ -192,7 +193,10 @@ class Scaler:
 
     async def explain_no_room(self, expected_bytes: int | None) -> str | None:
         """Return why a first process does not fit, if it does not. By default, it is as large as this process."""
-        self._process_bytes = max(self._process_bytes, expected_bytes or await _off_loop(measure_own_size))
+        resident = machine.resident_bytes(os.getpid())
+        if self._uncopied_bytes is None:  # Measure only once. Jobs that run in this process may load a model later.
+            self._uncopied_bytes = resident - (expected_bytes or await _off_loop(measure_own_size))
+        self._process_bytes = max(self._process_bytes if self._usage else 0, resident - self._uncopied_bytes)
         memory = await self._read_memory()
         room = scaling.find_room(memory, copies_large=self._options.is_size_chosen, wanted=1)
         return None if room.cap is None else _describe(room, memory)
@@ -301,9 +305,9 @@ class Scaler:
                 self._shrink(await self._read_memory())
             elif self._pool.idle:
                 self.cap = None
+            await self._pool.maintain()
             pause_s = (SYSTEM_CLOCK.monotonic() - started_at) * _MEMORY_PAUSE_FACTOR
             pause_s = min(max(_MEMORY_INTERVAL_S, pause_s), _MAX_MEASUREMENT_AGE_S)
-            await self._pool.maintain()
 
     def _is_outdated(self, now: float) -> bool:
         is_old = now > self._measured_at + _MAX_MEASUREMENT_AGE_S
