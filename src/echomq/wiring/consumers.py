@@ -16,6 +16,7 @@ from typing import Final
 
 from msgspec import Struct, field, structs
 
+from echomq._utils.text import pluralize
 from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.worker.consumer import QueueConsumer, SharedServices
@@ -187,6 +188,16 @@ def warn_about_caps(
         if size is not None and total >= size and (others := [queue for queue in users if queue not in caps]):
             message = "--queue-concurrency keeps no %s free for %s. Lower it, or raise %s to at least %d."
             LOG.warning(message, resource, ", ".join(others), flag, total + 1)
+
+
+def warn_about_exclusive_tasks(count: int, concurrency: int, reason: str) -> None:
+    """Warn if only `count` jobs of the tasks that name no executor can run at a time, and the worker has more slots."""
+    if count < concurrency:
+        message = (
+            "Of the `def` tasks that name no executor, only %s can run at a time although the concurrency is %d,"
+            ' because each needs a process to itself and %s. Give thread-safe tasks executor="thread".'
+        )
+        LOG.warning(message, pluralize(count, "job"), concurrency, reason)
 
 
 def log_start(app: EchoMQ, queues: Collection[str], concurrency: int, *, is_raw: bool) -> None:

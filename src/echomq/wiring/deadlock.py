@@ -5,10 +5,12 @@ child on the same queue and calls `result()`. The children need a slot, so all f
 detector raises `DeadlockError` in one waiting job, which frees a slot and lets the awaited jobs run.
 
 Inside a task, `JobHandle.result` *reports* its wait to the detector every few seconds. A job counts as waiting while
-its last report is recent. Each report checks three kinds of slot:
+its last report is recent. Each report checks four kinds of slot:
 
 - The worker's slots and task processes. The worker processes of one `echomq worker` command, called *siblings*, share
   those. Each process therefore publishes its number of waiting jobs in its row of a table in shared memory.
+- The worker process itself, if the waiting job runs there and the awaited job may not run beside it
+  (`thread_turns.py`).
 - The only slot of a task's `limit`, if the waiting job holds it and the awaited job needs it.
 - The slots of a *lane*, which is a part of a queue (such as one tenant's jobs) with its own concurrency limit. The jobs
   that hold these slots can be in different workers. Each holder that waits says so by writing a *marker*, a timestamped
@@ -25,13 +27,15 @@ from echomq._utils.errors import DeadlockError
 from echomq.app import EchoMQ
 from echomq.engine.session.results import diagnostics
 from echomq.engine.session.results.diagnostics import ResultWait
-from echomq.engine.tasks.definition import TaskKind
+from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.worker.execution.thread_turns import ThreadTurns
 from echomq.engine.worker.fetch.slots import SharedCaps
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
 from echomq.engine.worker.siblings.table import (
     ALL_QUEUES,
     AWAITING_PROCESSES,
     AWAITING_SINCE_MS,
+    IS_AWAITING_TURN,
     Siblings,
     fields_by_queue,
 )
@@ -49,6 +53,8 @@ from echomq.protocol.workflows.records import NodeState
 from echomq.serialization.envelope import peek_task_name
 
 _NEEDS_SLOT: Final = (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BLOCKED, StoredState.ACTIVE)
+_SYNC_KINDS: Final = (TaskKind.THREAD, TaskKind.PROCESS)
+_MAX_OVERTAKING_REPORTS: Final = 3
 _LANE_WAITS: Final = "lane-waits"
 _SHARE_INTERVAL_S: Final = 0.1
 _MAX_LANE_WAITS: Final = 10_000
@@ -66,6 +72,7 @@ class DeadlockDetector:
         pool_size: The upper bound of the worker's task processes.
         pool: This process's task processes, which may be unable to reach their part of that bound.
         pooled_queues: The queues whose tasks run in task processes if they name no executor.
+        turns: The turns of the `def` jobs in this process, if any task needs them.
         siblings: The other worker processes that share these slots and task processes, if any.
     """
 
@@ -79,12 +86,17 @@ class DeadlockDetector:
         pool_size: int,
         pool: ProcessPool | None = None,
         pooled_queues: Collection[str] = (),
+        turns: ThreadTurns | None = None,
         siblings: Siblings | None = None,
     ) -> None:
         self._siblings = siblings
         self._fields = fields_by_queue(caps)
         self._share_timer: asyncio.TimerHandle | None = None
         self._lane_check = _LaneCheck(app, self._unresolved)
+        self._app = app
+        self._turns = turns
+        self._awaited: dict[ActiveJob, JobId] = {}  # What each waiting job has last reported.
+        self._without_turn: set[ActiveJob] = set()  # The waiting jobs whose awaited job cannot get a turn here.
         self._registry = app.registry
         self._caps = caps
         self._shared_caps = shared_caps or {}
@@ -121,25 +133,68 @@ class DeadlockDetector:
         if queue not in self._queues:
             return
         job.last_wait = SYSTEM_CLOCK.monotonic(), wait.deadline
+        if self._turns is not None:
+            await self._check_turn(job, wait, self._turns)
         self._share_waits()
         if await self._is_blocked_by(job, queue, job_id):
             raise DeadlockError(str(job_id), "slot of its limit")
         # Assume the worst first. If nothing is exhausted even so, the requests below are unnecessary.
-        if self._exhausted_resource(wait, needs_process=True) is None:
+        if self._exhausted_resource(job, wait, needs_process=True) is None:
             return
-        needs_process = await self._needs_process(queue, job_id)
-        if not await self._is_unstarted(queue, job_id):
+        needs_process = self._needs_process(await self._find_task(queue, job_id), queue)
+        if job not in self._without_turn and not await self._is_unstarted(queue, job_id):
             return
         # Count again, because another job may have given up in the meantime.
-        if (resource := self._exhausted_resource(wait, needs_process=needs_process)) is not None:
+        if (resource := self._exhausted_resource(job, wait, needs_process=needs_process)) is not None:
             job.last_wait = None  # Stop counting as waiting, so that only this one job gives up.
             self._share_waits()
             raise DeadlockError(str(job_id), resource)
 
-    def _exhausted_resource(self, wait: ResultWait, *, needs_process: bool) -> str | None:
+    async def _check_turn(self, job: ActiveJob, wait: ResultWait, turns: ThreadTurns) -> None:
+        """Record whether a `def` job that depends on `job` keeps the awaited job out of this process."""
+        waiting = {each for each in self._running() if _is_waiting(each, _report_lifetime_s())}
+        self._awaited = {each: awaited for each, awaited in self._awaited.items() if each in waiting}
+        self._awaited[job] = wait.job_id
+        self._without_turn &= waiting
+        held = [turns.running[each] for each in self._dependents(job) if each in turns.running]
+        needed = await self._find_needed_groups(wait, turns) if held else []
+        is_kept_out = any(not groups & other for groups in needed for other in held)
+        if needed and not is_kept_out:
+            # Other jobs may be waiting for the running jobs to end, so the awaited job has to overtake those. That
+            # fails if more of them are ahead in the queue than the worker can claim.
+            turns.open_for(_report_lifetime_s())
+            is_overdue = SYSTEM_CLOCK.monotonic() - wait.started_at > _MAX_OVERTAKING_REPORTS * _report_lifetime_s()
+            is_kept_out = is_overdue and turns.is_congested and waiting.issuperset(turns.running)
+        (self._without_turn.add if is_kept_out else self._without_turn.discard)(job)
+
+    def _dependents(self, job: ActiveJob) -> set[ActiveJob]:
+        """Return a job, and the jobs of this process that wait for it directly or through other jobs."""
+        found, latest = {job}, {job}
+        while latest:
+            job_ids = {member.job_id for each in latest for member in each.members}
+            latest = {each for each, awaited in self._awaited.items() if awaited in job_ids} - found
+            found |= latest
+        return found
+
+    async def _find_needed_groups(self, wait: ResultWait, turns: ThreadTurns) -> list[int]:
+        """Return the groups of the awaited job, or of the awaited workflow's nodes, that have yet to get a turn."""
+        try:
+            awaited = await _find_awaited_jobs(self._app, wait.queue, wait.job_id)
+        except diagnostics.LOOKUP_ERRORS:
+            return []
+        needed = []
+        for queue, job_id in [each for each in awaited if each[0] in self._queues][:_MAX_CHECKED_NODES]:
+            task = await self._find_task(queue, job_id)
+            if task is None or task.kind not in _SYNC_KINDS or self._needs_process(task, queue):
+                continue
+            if await self._is_unstarted(queue, job_id):
+                needed.append(turns.groups_of(task, queue))
+        return needed
+
+    def _exhausted_resource(self, job: ActiveJob, wait: ResultWait, *, needs_process: bool) -> str | None:
         """Describe what the waiting jobs have used up that the awaited job needs, if anything."""
         queue, max_age_s = wait.queue, _max_report_age_s(wait)
-        waiting = [job for job in self._running() if _is_waiting(job, max_age_s)]
+        waiting = [each for each in self._running() if _is_waiting(each, max_age_s)]
         counts = self._count(waiting)
         # Add each sibling's counts, unless the oldest report behind them is out of date.
         for row in self._siblings.others() if self._siblings else ():
@@ -153,9 +208,11 @@ class DeadlockDetector:
         for queues, cap in self._shared_caps.items():
             # A lifespan's cap applies to each process separately, so all processes must be full. The table does not
             # count a sibling's waiting jobs by lifespan, so use the total of all queues.
-            is_full_here = queue in queues and sum(job.queue in queues for job in waiting) >= cap
+            is_full_here = queue in queues and sum(each.queue in queues for each in waiting) >= cap
             if is_full_here and counts[ALL_QUEUES.awaiting] >= cap * processes:
                 return f"slot that the lifespan of queue {queue} allows (concurrency={cap})"
+        if job in self._without_turn and counts[IS_AWAITING_TURN] >= processes:
+            return 'worker process (`def` jobs only share a process if their tasks have executor="thread")'
         if needs_process and counts[AWAITING_PROCESSES] >= self.pool_size:
             if self._pool is not None and self._pool.unreachable:
                 return f"task process that this worker can start ({self._pool.count}, for the reason in its log)"
@@ -167,6 +224,7 @@ class DeadlockDetector:
         unreachable = 0 if self._pool is None else self._pool.unreachable  # As unavailable as those whose job waits.
         return {
             ALL_QUEUES.awaiting: len(waiting),
+            IS_AWAITING_TURN: int(not self._without_turn.isdisjoint(waiting)),
             AWAITING_PROCESSES: sum(job.process is not None for job in waiting) + unreachable,
             **{fields.awaiting: sum(job.queue == queue for job in waiting) for queue, fields in self._fields.items()},
         }
@@ -209,14 +267,17 @@ class DeadlockDetector:
         awaited = await self._read_job(queue, job_id)
         return awaited is not None and awaited.limiter in split_pair(limiters.declared or "")
 
-    async def _needs_process(self, queue: str, job_id: JobId) -> bool:
+    async def _find_task(self, queue: str, job_id: JobId) -> TaskDefinition | None:
         awaited = await self._read_job(queue, job_id)
         name = None if awaited is None else peek_task_name(awaited.payload)
         task = None if name is None else self._registry.find(name)
+        return None if task is None else task.definition
+
+    def _needs_process(self, task: TaskDefinition | None, queue: str) -> bool:
         if task is None or self._pool is None:
             return False
-        is_pooled = task.definition.is_exclusive and queue in self._pooled_queues and self._pool.can_run_exclusive
-        return task.definition.kind is TaskKind.PROCESS or (is_pooled and name not in self._pool.missing_tasks)
+        is_pooled = task.is_exclusive and queue in self._pooled_queues and self._pool.can_run_exclusive
+        return task.kind is TaskKind.PROCESS or (is_pooled and task.name not in self._pool.missing_tasks)
 
     async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
         jobs, job_sets = self._queues[queue]
@@ -287,18 +348,21 @@ class _LaneCheck:
 
     async def _needs_lane_of(self, job: ActiveJob, queue: str, awaited_id: JobId) -> bool:
         """Return whether the awaited job, or a node of the awaited workflow, has yet to finish in the lane of `job`."""
-        workflows = self._app.aworkflows(queue)
-        if (workflow := await workflows.get(awaited_id)) is None:
-            job_ids = [awaited_id] if queue == job.queue else []
-        else:
-            nodes = await workflows.nodes(awaited_id, range(workflow.size))
-            enqueued = (node for node in nodes if node.state is NodeState.ENQUEUED and node.queue == job.queue)
-            job_ids = [node.job_id for node in enqueued if node.job_id]
+        job_ids = [each for name, each in await _find_awaited_jobs(self._app, queue, awaited_id) if name == job.queue]
         for job_id in job_ids[:_MAX_CHECKED_NODES]:
             row = await self._app.ajobs(job.queue).get_job(job_id)
             if isinstance(row, StoredJob) and row.lane == job.lane and row.state in _NEEDS_SLOT:
                 return True
         return False
+
+
+async def _find_awaited_jobs(app: EchoMQ, queue: str, awaited_id: JobId) -> list[tuple[str, JobId]]:
+    """Return the queue and the id of the awaited job, or of each enqueued node of the awaited workflow."""
+    workflows = app.aworkflows(queue)
+    if (workflow := await workflows.get(awaited_id)) is None:
+        return [(queue, awaited_id)]
+    nodes = await workflows.nodes(awaited_id, range(workflow.size))
+    return [(node.queue, node.job_id) for node in nodes if node.state is NodeState.ENQUEUED and node.job_id]
 
 
 def _report_lifetime_s() -> float:

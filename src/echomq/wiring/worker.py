@@ -96,6 +96,7 @@ from echomq.wiring.consumers import (
     log_start,
     scale_poll_interval,
     warn_about_caps,
+    warn_about_exclusive_tasks,
 )
 from echomq.wiring.deadlock import DeadlockDetector
 from echomq.wiring.declarations import Declarations
@@ -613,6 +614,28 @@ class Worker:
         finally:
             self._starting_pool = None
 
+    def _check_exclusive_tasks(self, resources: WorkerResources, weights: Mapping[str, int]) -> None:
+        """Warn once, now or when it first matters, if the tasks that name no executor cannot fill the slots."""
+        if resources.turns is None or (self._siblings is not None and self._siblings.number > 1):
+            return
+        queues = {task.definition.queue for task in self._app.registry if task.definition.is_exclusive} & set(weights)
+        queues = queues.difference(*self._shared_caps)  # A lifespan has chosen their concurrency.
+        count, reason = 1, "no task process can run them"
+        if self._siblings is not None and not self._prefers_task_processes:
+            count, reason = self._siblings.kept, f"the worker has --processes {self._siblings.kept}"
+        elif self._pool is None or not self._prefers_task_processes:
+            reason = "this worker runs them in its own process"
+        elif local := sorted(queues - resources.pooled_queues):
+            reason = f"the lifespan of queue {local[0]} has no `concurrency`"
+        elif self._pool.can_run_exclusive and queues and self._pool_size < self.concurrency:
+            count, reason = self._pool_size, f"the worker has --process-pool-size {self._pool_size}"
+        elif self._pool.can_run_exclusive:
+            queues = set()
+        if queues:
+            warn_about_exclusive_tasks(count, self.concurrency, reason)
+        else:
+            resources.turns.on_first_alone = lambda: warn_about_exclusive_tasks(count, self.concurrency, reason)
+
     async def _join_fleet(
         self, stack: contextlib.AsyncExitStack, weights: Mapping[str, int], context: ServiceContext
     ) -> None:
@@ -651,9 +674,11 @@ class Worker:
             pool_size=self._pool_size,
             pool=self._pool,
             pooled_queues=resources.pooled_queues,
+            turns=resources.turns,
             siblings=self._siblings,
         )
         warn_about_caps(app, weights, options, resources.pooled_queues)
+        self._check_exclusive_tasks(resources, weights)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
         budget = max((policy.budget_bytes or 0 for policy in state_of(app).retention.values()), default=None)
         retention = RetentionKeeper(session, create_retention(session.aio, app.namespace), budget, context)

@@ -39,10 +39,12 @@ class ThreadTurns:
 
     Attributes:
         running: The groups of each job that has its turn. A job keeps its turn for as long as its code runs.
+        on_first_alone: If set, it is called when the first job without a group gets its turn.
     """
 
     def __init__(self, lifespan_queues: Iterable[Collection[str]] = ()) -> None:
         self.running: dict[ActiveJob, int] = {}
+        self.on_first_alone: Callable[[], None] | None = None
         self._queue_groups = {queue: 2 << index for index, queues in enumerate(lifespan_queues) for queue in queues}
         self._line: OrderedDict[ActiveJob, tuple[int, asyncio.Future[None]]] = OrderedDict()
         self._unsafe_count = 0  # The running jobs of exclusive tasks.
@@ -177,6 +179,9 @@ class ThreadTurns:
         self._unsafe_count += not groups & _THREAD_SAFE
         if not groups:
             self._alone_since, self._open_until = SYSTEM_CLOCK.monotonic(), 0.0
+            if (callback := self.on_first_alone) is not None:
+                self.on_first_alone = None
+                callback()
         if groups == self._owed:
             self._owed = None
 

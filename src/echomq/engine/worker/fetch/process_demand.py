@@ -8,13 +8,13 @@ such a queue by claiming one job at a time, so that the jobs of those tasks do n
 """
 
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Final
 
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.worker.execution.executor import Executor
 from echomq.engine.worker.execution.thread_turns import ThreadTurns
-from echomq.engine.worker.fetch.slots import JobLimit, QueueSlots
+from echomq.engine.worker.fetch.slots import Capacity, JobLimit, QueueSlots
 from echomq.engine.worker.job import QueueResources
 
 _JOBS_PER_EXTRA_CLAIM: Final = 10
@@ -30,7 +30,7 @@ class ProcessDemand:
         tasks: The tasks that are expected in the queue.
         turns: The turns in the worker process, if any task needs them.
         job_limit: The worker's `max_jobs` limit, if any.
-        on_change: Called when `limit` may have increased.
+        capacity: Notified when `limit` may have increased.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class ProcessDemand:
         *,
         turns: ThreadTurns | None,
         job_limit: JobLimit | None,
-        on_change: Callable[[], None],
+        capacity: Capacity,
     ) -> None:
         self.resource: object = None
         self.is_mixed = False
@@ -53,7 +53,7 @@ class ProcessDemand:
         self._pool = None if executor.features.processes is None else executor.features.processes.pool
         self._turns = turns
         self._job_limit = job_limit
-        self._on_change = on_change
+        self._capacity = capacity
         self._is_watching = self._is_short = False
         self._classify()
 
@@ -90,9 +90,14 @@ class ProcessDemand:
         """React to a change of the processes."""
         if self._pool is not None and self._pool.can_run_exclusive is not self._can_run_exclusive:
             self._classify()
-        if self._is_short:
-            self._is_short = False  # `limit` sets this again if processes are still short.
-            self._on_change()
+        if not self._is_short:
+            return
+        self._is_short = False  # `limit` sets this again if processes are still short.
+        if self._slots.is_shared:
+            self._slots.offer()
+        # If the processes are what limits the fetch, waiting for more free slots would not make the batch larger.
+        if self._capacity.is_collecting and (free := self._capacity.free()) > 0:
+            self._capacity.slot_freed(is_last=self._slots.is_shared or free < self._slots.free())
 
     def _count_extra(self) -> int:
         """After many jobs that needed no process, more are likely, and small fetches would slow those down."""

@@ -122,7 +122,7 @@ class RunQueue:
         self.batcher = Batcher(resources, self.executor, self._start_or_wait, capacity=self.capacity, cap=slots.cap)
         self._isolation.add_listener(self.wake_fetcher)
         self.demand = ProcessDemand(
-            self.executor, queue, slots, tasks, turns=self._turns, job_limit=job_limit, on_change=self._on_process_free
+            self.executor, queue, slots, tasks, turns=self._turns, job_limit=job_limit, capacity=self.capacity
         )
 
     @property
@@ -340,10 +340,6 @@ class RunQueue:
         self.release([*self.waiting, *self.executor.awaiting_process])
         self.wake_fetcher()
 
-    def recheck_processes(self) -> None:
-        """Fetch if the lack of a process no longer prevents it."""
-        self.demand.notify()
-
     def resize(self, concurrency: int) -> None:
         """Size the fetches for the number of slots that this process normally fills."""
         self.concurrency = self.slots.prefetch.concurrency = concurrency
@@ -411,15 +407,6 @@ class RunQueue:
         elif not limit and self.slots.is_shared and not self.slots.is_backlogged:
             limit = 1
         return min(free, limit)
-
-    def _on_process_free(self) -> None:
-        if self.slots.is_shared:
-            self.slots.offer()
-        # If the processes are what limits the fetch, waiting for more free slots would not make the batch larger.
-        if self.capacity.is_collecting:
-            self.capacity.slot_freed(
-                is_last=self.free() > 0 and (self.slots.is_shared or self.free() < self.slots.free())
-            )
 
     def _wake_fetcher_soon(self) -> None:
         """Wake the fetcher once for all jobs that finish in this event loop iteration, and at once for the last job."""

@@ -182,7 +182,7 @@ class Placement:
         if self.has_available_sibling != bool(available):
             self.has_available_sibling = bool(available)
             for consumer in self._consumers:
-                consumer.run_queue.recheck_processes()
+                consumer.run_queue.demand.notify()
         total = min(self.concurrency, sum(self._caps.get(queue, self.concurrency) for queue in pool.queues))
 
         running_elsewhere = sum(row[ALL_QUEUES.running] for row in others)

@@ -47,7 +47,9 @@ AWAITING_SINCE_MS: Final = 8
 A job that waits for a result notes the time whenever it checks for a deadlock (`wiring/deadlock.py`). This field has
 the oldest of the times that the waiting jobs have last noted.
 """
-IS_AT_SHARED_CAP: Final = 9
+IS_AWAITING_TURN: Final = 9
+"""Whether a `def` job waits for the result of a job that cannot run beside it in this process."""
+IS_AT_SHARED_CAP: Final = 10
 """Whether the process runs as many jobs as a *shared cap* allows, and so cannot take another job under that cap.
 
 A lifespan (the application's startup and shutdown code) can set up a resource for several queues, such as a model. The
