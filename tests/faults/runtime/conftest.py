@@ -88,6 +88,13 @@ async def loading(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncI
 
 
 @pytest.fixture
+async def unsafe(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModuleType]:
+    """The same for the `unsafe` module."""
+    async with _open_module("unsafe", server, monkeypatch) as module:
+        yield module
+
+
+@pytest.fixture
 def gate(tmp_path: Path) -> Path:
     """A file that lets waiting tasks finish once it is created."""
     return tmp_path / "gate"
