@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, overload
 from msgspec import Struct
 
 from echomq._utils.validation import Duration, check_flag, check_number, check_type, to_ms
-from echomq.engine.tasks.context import Context
+from echomq.engine.tasks.context import Context, ContextBackend, ContextJob
 from echomq.engine.tasks.retry import Fail, Retry
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
@@ -103,6 +103,11 @@ class BatchItem(Generic[T, R]):
         """
         check_type("error", error, BaseException, "an exception instance")
         self.is_completed, self.result, self.error = False, None, error
+
+
+def create_item(job: ContextJob, arguments: object, backend: ContextBackend) -> BatchItem[Any, Any]:
+    """Return the item of a job, given its decoded arguments."""
+    return BatchItem(getattr(arguments, ITEM_PARAMETER), Context(job, backend))
 
 
 class BatchPolicy(Struct, frozen=True, kw_only=True):

@@ -21,12 +21,14 @@ from echomq.engine.tasks.retry import Backoff, unwrap_step_error
 from echomq.engine.worker.attempt.outcome import ReleaseAction, RetryDefaults, action_for_error
 from echomq.engine.worker.attempt.state import Event, StopReason
 from echomq.engine.worker.execution.ambient import copy_decimal_context
+from echomq.engine.worker.execution.invoke import TaskResolver
 from echomq.engine.worker.execution.programs import has_zombie, reaped_usage
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.sentry import SDK_MODULE, enter_scope, record_failure
 from echomq.engine.worker.tracebacks import clear_locals, user_traceback
 from echomq.errors import InvalidResultError, JobTimeoutError
 from echomq.features.task_api.task import backend_of
+from echomq.features.task_processes.batches import choose_outcomes, start_batch
 from echomq.features.task_processes.channel import WorkerChannel
 from echomq.features.task_processes.context import IpcContextBackend
 from echomq.features.task_processes.ipc import (
@@ -59,6 +61,8 @@ def run_attempt(request: RunRequest, channel: WorkerChannel, tasks: TaskCache) -
     variables, usage, loaded = copy_context(), reaped_usage(), tasks.loaded[request.task_name]
     errors: list[BaseException] = []
     try:
+        if request.items is not None:
+            return variables.run(_run_batch, loaded, request, channel, tasks.retry_defaults, usage)
         result = variables.run(_call_task, loaded, request, channel, tasks.retry_defaults.backoff)
     except BaseException as error:
         errors.append(error)
@@ -122,6 +126,7 @@ def _create_backend(
         backoff,
         channel.flags,
         loaded.resources,
+        loaded.app,
     )
 
 
@@ -131,27 +136,9 @@ def capture_error(error: BaseException) -> ExceptionInfo:
 
 
 def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, backoff: Backoff) -> RunResult:
-    task, resolver, middleware, _, kept = loaded
-    job = ActiveJob(
-        JobId.from_server(request.job_id.encode()),
-        Token(request.token),
-        request.payload,
-        request.lane,
-        queue=request.queue,
-        tick=request.tick,
-        earlier=request.earlier,
-        max_attempts=request.max_attempts,
-        checkpoint_data=request.checkpoint,
-        uses_task_process=True,
-        read_stop=channel.read_stop,
-        thread_id=threading.get_ident(),
-        started_at=SYSTEM_CLOCK.monotonic(),
-    )
-    CURRENT_JOB.set(job)
+    task, resolver, middleware, _, kept, _ = loaded
     copy_decimal_context()
-    enter_scope(job)  # Decoding can run the application's validators.
-    job.set_request(resolver.decode(job.payload))
-    enter_scope(job)  # The task's name and all of its secrets are known now.
+    job = _decode_job(request, channel, resolver)
     invoker = resolver.invokers[job.task_name]
     flags, result = channel.flags, RunResult(request.run_id)
     backend = _create_backend(loaded, request, channel, backoff, request.run_id)
@@ -180,6 +167,66 @@ def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, 
         result.recorded_retry = (capture_error(cause), delay_ms)
         job.raised, job.error, job.recorded_retry = cause, cause, None
     return result
+
+
+def _run_batch(
+    loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, defaults: RetryDefaults, usage: object
+) -> RunResult:
+    """Call a batch task. If that fails, the result has the error of the call, and each job has its own outcome."""
+    assert request.items is not None
+    flags, invoker = channel.flags, loaded.resolver.batch_invokers[request.task_name]
+    create_backend = partial(_create_backend, loaded, request, channel, defaults.backoff)
+    backend, result = create_backend(request.run_id), RunResult(request.run_id)
+    copy_decimal_context()
+    jobs = [copy_context().run(_decode_job, item, channel, loaded.resolver) for item in request.items]
+    CURRENT_JOB.set(batch := start_batch(jobs, backend))
+    enter_scope(batch)
+    try:
+        with batch.allow_interrupt(), _SignalStateGuard():
+            signal.signal(INTERRUPT_SIGNAL, lambda *_: _receive_interrupt(batch, flags))
+            _receive_interrupt(batch, flags)
+            loaded.middleware.call_sync(invoker, batch, Context(batch, backend), lambda _: None)
+    except BaseException as error:
+        result.items = choose_outcomes(batch, backend.conclude(batch, error), invoker, defaults, capture_error)
+    else:
+        result.items = choose_outcomes(batch, None, invoker, defaults, capture_error)
+    if batch.error is not None:
+        result.failure, result.error = ReleaseAction(), capture_error(batch.error)
+        result.has_ended_program = reaped_usage() != usage or has_zombie()
+    errors = batch.take_errors()
+    for job in jobs:
+        job.batch = None
+    if loaded.kept is not None:
+        result.kept = loaded.kept.keep(zip(jobs, result.items, strict=True), errors, create_backend)
+    for job in jobs if result.kept is None else ():
+        job.error = None
+    batch.jobs.clear()  # Break the reference cycles, so that the arguments and results are freed at once.
+    clear_locals(errors)
+    return result
+
+
+def _decode_job(request: RunRequest, channel: WorkerChannel, resolver: TaskResolver) -> ActiveJob:
+    """Create the job of a request, and make it the current job."""
+    job = ActiveJob(
+        JobId.from_server(request.job_id.encode()),
+        Token(request.token, request.claim_id),
+        request.payload,
+        request.lane,
+        queue=request.queue,
+        tick=request.tick,
+        earlier=request.earlier,
+        max_attempts=request.max_attempts,
+        checkpoint_data=request.checkpoint,
+        uses_task_process=True,
+        read_stop=channel.read_stop,
+        thread_id=threading.get_ident(),
+        started_at=SYSTEM_CLOCK.monotonic(),
+    )
+    CURRENT_JOB.set(job)
+    enter_scope(job)  # Decoding can run the application's validators.
+    job.set_request(resolver.decode(job.payload))
+    enter_scope(job)  # The task's name and all of its secrets are known now.
+    return job
 
 
 def _receive_interrupt(job: ActiveJob, flags: mmap.mmap) -> None:

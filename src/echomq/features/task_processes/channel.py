@@ -73,7 +73,8 @@ class WorkerChannel:
     def send_update(self, request: UpdateRequest | WaitReport) -> UpdateReply:
         """Send a request of the running task, and wait for the reply."""
         if self.is_fork:  # Checked first, because a fork may have inherited the lock in its locked state.
-            return UpdateReply(error="Cannot update a job from a forked process. Use the task's original process.")
+            error = "Cannot update a job from a forked process. Use the task's original process."
+            return UpdateReply(error=error, is_fork=True)
         with self._lock:
             if request.run_id != self._run_id:
                 return UpdateReply(error="Cannot update a job after its task has returned.")

@@ -7,14 +7,20 @@ import mmap
 import threading
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
+from echomq._utils.remote_errors import rebuild_exception
+from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.retry import Backoff
-from echomq.engine.worker.execution.progress import fit_progress
-from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.execution.progress import ProgressSender, fit_progress
+from echomq.engine.worker.job import ActiveJob, QueueResources
+from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError
 from echomq.features.output.writer import OutputChange
 from echomq.features.steps.attempt import StepBackend
 from echomq.features.steps.replay import JournalReply, Replay
+from echomq.features.steps.sync import request_journal
 from echomq.features.task_processes.ipc import SharedFlag, UpdateReply, UpdateRequest
 from echomq.features.workflows.handle import WorkflowBackend
 from echomq.protocol.keys import QueueKeys
@@ -45,7 +51,7 @@ class IpcContextBackend(StepBackend):
     """The backend for one job in a task process. It sends updates through the worker.
 
     The asynchronous methods are for a task that runs its own event loop, which they block until the worker replies.
-    Only child workflows use this process's own connection.
+    Only child workflows use this process's own connection, and with `app` the forks that the task makes.
     """
 
     # Ask for the journal even on a first attempt, when it is empty. The request is how the worker learns that the job
@@ -61,9 +67,11 @@ class IpcContextBackend(StepBackend):
         backoff: Backoff,
         flags: mmap.mmap,
         lifespan_resources: LifespanResources,
+        app: EchoMQ | None,
     ) -> None:
         super().__init__(workflow_backend, keys, backoff)
         self.lifespan_resources = lifespan_resources
+        self._app = app
         self._run_id = run_id
         self._send = send
         self._flags = flags
@@ -100,13 +108,14 @@ class IpcContextBackend(StepBackend):
     def _change_output(self, job: ActiveJob, change: OutputChange) -> None:
         """Forward a change to the job's output, unless no attempt has emitted anything that it could affect."""
         self._has_emitted |= change.action == "emit"
-        if self._has_emitted or job.earlier.output_parts is not None:
+        if self._has_emitted or any(member.earlier.output_parts is not None for member in job.members):
             self._exchange(job, UpdateRequest(self._run_id, "output", change=change))
 
     def request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
         """Store a record, or load the journal if given None."""
         reply = self._exchange(job, UpdateRequest(self._run_id, "journal", record=record)).journal
-        self._record_journal(job, record, reply)
+        for member in job.members:
+            self._record_journal(member, record, reply)
         return reply
 
     async def arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
@@ -117,9 +126,25 @@ class IpcContextBackend(StepBackend):
         replay.branches.running = _RunningSteps(self._flags)
 
     def _exchange(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
+        if job.batch is not None:
+            request = replace(request, item=list(job.batch.jobs).index(job))
         reply = self._send(request)
+        if reply.is_fork and self._app is not None:
+            return self._write_from_fork(self._app, job, request)
         if reply.error is not None:
-            raise EchoMQError(reply.error)
+            raise EchoMQError(reply.error) if isinstance(reply.error, str) else rebuild_exception(reply.error)
         if reply.stop_event is not None and reply.stop_message is not None:
             job.record_stop(reply.stop_event, reply.stop_message)
         return reply
+
+    def _write_from_fork(self, app: EchoMQ, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
+        """Do what the fork of a task in a thread does: write to the server, except for output, which is lost."""
+        backend = state_of(app).backend
+        runner, max_bytes = backend.sync.runner, backend.settings.max_payload_bytes
+        journal: JournalReply = "lost"
+        if request.kind == "progress":
+            queue = QueueResources(self.keys, backend.aio.runner, runner, max_payload_bytes=max_bytes)
+            ProgressSender(queue, WorkerStats()).update(job, request.data)
+        for member in job.members if request.kind == "journal" else ():
+            journal = request_journal(runner, self.keys, member, request.record, max_bytes=max_bytes)
+        return UpdateReply(journal=journal)

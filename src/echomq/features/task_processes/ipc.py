@@ -97,6 +97,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag
     job_id: str
     lane: str | None
     token: int
+    claim_id: str = ""
     payload: bytes | None
     checkpoint: bytes | None
     earlier: EarlierAttempts
@@ -105,6 +106,8 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag
     key_prefix: bytes = QueueKeys("default").base
     needs_result: bool = False
     """Whether a hook receives the return value, even if it is not stored."""
+    items: "list[RunRequest] | None" = None
+    """For a batch, the request of each of its jobs."""
     run_id: int = 0
     """Assigned when the request is sent, counting from 1 for each process."""
 
@@ -145,7 +148,9 @@ class UpdateReply(msgspec.Struct, frozen=True, tag=True):
 
     stop_event: Event | None = None
     stop_message: str | None = None
-    error: str | None = None
+    error: str | ExceptionInfo | None = None
+    is_fork: bool = False
+    """Whether the request was not sent, because its process is a fork that the task has made."""
     exhausted_resource: str | None = None
     """Set if a `WaitReport` revealed a deadlock."""
     is_lane_deadlock: bool = False
@@ -175,6 +180,8 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     """After a `LoadRequest`, the log files that the process rotates."""
     kept: tuple[str, ...] | None = None
     """The names of the outcome hooks that the process has, if it has kept the attempt and expects a `HookRequest`."""
+    items: "list[RunResult] | None" = None
+    """The outcome of each of `RunRequest.items`. None if `error` has ended the batch before that could be chosen."""
     is_missing: bool = False
     """After a `LoadRequest`, whether the task is one that only the worker process has."""
 

@@ -38,6 +38,8 @@ class LoadedTask(NamedTuple):
     resources: LifespanResources
     kept: KeptAttempts | None
     """Runs the outcome hooks. None if the task has `executor="process"`."""
+    app: EchoMQ | None
+    """Connects the task's forks to the server. None if the task has `executor="process"`."""
 
 
 class TaskCache:
@@ -84,7 +86,8 @@ class TaskCache:
             registry.dependency_overrides = app.registry.dependency_overrides
         resolver = TaskResolver(registry, resources)
         kept = self.kept if request.is_exclusive else None
-        self.loaded[request.task_name] = LoadedTask(task, resolver, MiddlewareChain(middleware), resources, kept)
+        chain, for_forks = MiddlewareChain(middleware), app if request.is_exclusive else None
+        self.loaded[request.task_name] = LoadedTask(task, resolver, chain, resources, kept, for_forks)
         return True
 
     def close(self) -> None:

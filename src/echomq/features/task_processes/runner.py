@@ -6,15 +6,20 @@ server. Everything else happens in callbacks, so a job needs no asyncio task.
 """
 
 import asyncio
+from collections.abc import Sequence
 from contextvars import copy_context
 
+from msgspec.structs import replace
+
+from echomq._utils.remote_errors import capture_exception
 from echomq.engine.worker.attempt.outcome import EndAttempt, ReleaseAction, RetryDefaults
 from echomq.engine.worker.attempt.state import Event, StopReason
 from echomq.engine.worker.execution.features import ProcessEvents, WorkerResources
+from echomq.engine.worker.execution.hooks import EncodedResult
 from echomq.engine.worker.execution.invoke import Invoker
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.progress import ProgressSender
-from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.job import ActiveBatch, ActiveJob
 from echomq.engine.worker.log import LOG
 from echomq.errors import EchoMQError
 from echomq.features.steps.attempt import LocalStepBackend
@@ -46,13 +51,16 @@ class PoolRunner:
         self.needs_results = bool(resources.middleware.hooks("on_success"))
         self._retry_defaults = RetryDefaults(resources.options.max_attempts, resources.options.backoff)
         self._middleware = resources.middleware.origins(*TASK_PROCESS_HOOKS)
+        self._lifespans_s = resources.lifespan_resources.shared_setup_s
         self._loads: dict[str, LoadRequest] = {}
 
     def create(self, job: ActiveJob, invoker: Invoker, events: ProcessEvents) -> "ProcessAttempt":
         """Return the object that runs a prepared job in a task process."""
         if (load := self._loads.get(job.task_name)) is None:
             assert job.request is not None
-            load = LoadRequest.for_task(job.request.definition, self._retry_defaults, self._middleware)
+            load = LoadRequest.for_task(
+                job.request.definition, self._retry_defaults, self._middleware, self._lifespans_s
+            )
             self._loads[job.task_name] = load
         return ProcessAttempt(self, job, invoker, load, events)
 
@@ -70,14 +78,25 @@ class PoolRunner:
             else:
                 await self.progress.aupdate(job, request.data)
         except EchoMQError as error:
-            return UpdateReply(error=str(error))
+            return UpdateReply(error=capture_exception(error, lambda _: None))
         return UpdateReply(stop_event=job.stop_event, stop_message=job.stop_message, journal=journal)
 
 
 class ProcessAttempt:
     """One attempt in a task process: the executor's `JobProcess`, the pool's `Waiter` and the process's `Receiver`."""
 
-    __slots__ = ("_events", "_expiry", "_invoker", "_is_sent", "_job", "_process", "_runner", "context", "load")
+    __slots__ = (
+        "_events",
+        "_expiry",
+        "_invoker",
+        "_is_sent",
+        "_job",
+        "_members",
+        "_process",
+        "_runner",
+        "context",
+        "load",
+    )
 
     def __init__(
         self, runner: PoolRunner, job: ActiveJob, invoker: Invoker, load: LoadRequest, events: ProcessEvents
@@ -86,6 +105,7 @@ class ProcessAttempt:
         self.context = copy_context()
         self._runner = runner
         self._job = job
+        self._members: Sequence[ActiveJob] = ()  # The jobs of a batch that were sent.
         self._invoker = invoker
         self._events = events
         self._process: TaskProcess | None = None
@@ -105,22 +125,10 @@ class ProcessAttempt:
         """Have the process call the task."""
         job, process = self._job, self._process
         assert process is not None
-        request = RunRequest(
-            load=None,
-            task_name=job.task_name,
-            queue=job.queue,
-            job_id=str(job.job_id),
-            lane=job.lane,
-            # Only the number of the fencing token is sent. The worker makes the job's writes, with the full token.
-            token=int(job.token),
-            payload=job.payload,
-            checkpoint=job.checkpoint_data,
-            earlier=job.earlier,
-            tick=job.tick,
-            max_attempts=job.max_attempts,
-            key_prefix=self._runner.steps.keys.base,
-            needs_result=self._runner.needs_results,
-        )
+        request = self._create_request(job)
+        if type(job) is ActiveBatch:
+            self._members = [member for member in job.jobs if member.has_started]
+            request = replace(request, items=[*map(self._create_request, self._members)])
         process.send(request, self)
         process.job_count += 1
         self._is_sent = True
@@ -169,6 +177,9 @@ class ProcessAttempt:
     def on_process(self, process: TaskProcess) -> None:
         """Let the executor start the job."""
         self._process = process
+        if self.load.task_name in self._runner.pool.missing_tasks:  # The job's next claim runs in the worker process.
+            self.abort(EndAttempt(ReleaseAction()))
+            return
         if self._expiry is not None:
             self._cancel_expiry()
         self._events.on_ready(self._job)
@@ -185,20 +196,57 @@ class ProcessAttempt:
         else:
             Reservation(self._runner.pool, process, result.kept, self._runner.forward_update).wait_for(job.members)
         job.cpu_time, job.recorded_retry = result.cpu_time, result.recorded_retry
+        if result.items is not None:
+            self._record_items(result.items)
         if result.failure is None:
             self._events.on_done(job, self._invoker, result.value)
             return
-        if type(result.failure) is ReleaseAction and job.stopped_by in (None, Event.TIME_OUT):
-            job.observe_shutdown()  # Nothing else explains the release.
         # A subprocess of the task has ended. `PROGRAMS` checks whether a shutdown signal explains the failure.
         if result.has_ended_program:
             PROGRAMS.record_end()
-        self.context.copy().run(self._events.on_done, job, self._invoker, EndAttempt(result.failure, result.error))
+        self.context.copy().run(self._events.on_done, job, self._invoker, _to_exception(job, result))
 
     async def on_update(self, request: UpdateRequest) -> UpdateReply:
         """Carry out the task's request."""
-        return await self._runner.forward_update(self._job, request)
+        job = self._job if request.item is None else self._members[request.item]
+        return await self._runner.forward_update(job, request)
+
+    def _create_request(self, job: ActiveJob) -> RunRequest:
+        return RunRequest(
+            load=None,
+            task_name=job.task_name,
+            queue=job.queue,
+            job_id=str(job.job_id),
+            lane=job.lane,
+            token=int(job.token),
+            claim_id=job.token.claim_id,
+            payload=job.payload,
+            checkpoint=job.checkpoint_data,
+            earlier=job.earlier,
+            tick=job.tick,
+            max_attempts=job.max_attempts,
+            key_prefix=self._runner.steps.keys.base,
+            needs_result=self._runner.needs_results,
+        )
+
+    def _record_items(self, results: list[RunResult]) -> None:
+        """Report each outcome on its item, where `ActionChooser.for_item` finds it."""
+        assert isinstance(self._job, ActiveBatch)
+        for job, result in zip(self._members, results, strict=True):
+            job.recorded_retry = result.recorded_retry
+            if (item := self._job.jobs.get(job)) is not None:
+                if result.failure is None:
+                    item.complete(EncodedResult(result.value))
+                else:
+                    item.set_exception(_to_exception(job, result))
 
     def _cancel_expiry(self) -> None:
         if self._expiry is not None:
             self._expiry.cancel()
+
+
+def _to_exception(job: ActiveJob, result: RunResult) -> EndAttempt:
+    assert result.failure is not None
+    if type(result.failure) is ReleaseAction and result.error is None and job.stopped_by in (None, Event.TIME_OUT):
+        job.observe_shutdown()  # Nothing else explains the release.
+    return EndAttempt(result.failure, result.error)

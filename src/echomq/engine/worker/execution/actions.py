@@ -39,6 +39,7 @@ from echomq.engine.worker.attempt.outcome import (
 )
 from echomq.engine.worker.attempt.state import Event, Phase
 from echomq.engine.worker.execution.callbacks import error_has_callbacks
+from echomq.engine.worker.execution.hooks import EncodedResult
 from echomq.engine.worker.execution.invoke import BatchInvoker, Invoker
 from echomq.engine.worker.job import ActiveBatch, ActiveJob
 from echomq.engine.worker.log import hide_for_storage
@@ -251,6 +252,13 @@ class ActionChooser:
         extra run in a batch of its own instead. So does each job of a call that has crashed its task process. That does
         not apply to a job that was alone in the call, or to a job that must not start twice.
         """
+        if type(item.error) is EndAttempt:  # A task process has chosen the action with this method.
+            return self.for_exception(job, item.error)
+        if type(item.result) is EncodedResult:
+            job.result = item.result
+            return Completion(job.job_id, job.token, item.result.data, invoker.result_ttl_ms)
+        if batch.state:  # For the job's hooks.
+            job.state.update({**batch.state, **job.state})
         action = self._for_item(job, item, batch, invoker, action)
         is_shared_failure = item.error is None and job.error is not None and not dictates_action(job.error)
         if not is_shared_failure or len(batch.jobs) == 1 or job.starts_once:
