@@ -450,12 +450,18 @@ def _iterate_shielded(items: Iterator[T]) -> Generator[T, None, None]:
 
 
 def _trim_traceback(error: BaseException) -> None:
-    """Drop the tracer's frames from a traceback, and clear the local variables of the remaining frames.
+    """Drop the frames that have raised an interrupt from its traceback, and clear the local variables of the rest.
 
     Those variables may hold a pooled connection, or a suspended generator with a lock, until they are freed.
     """
     traceback.clear_frames(trace := error.__traceback__)
+    last_foreign = None
     while trace is not None:
+        # A signal handler has raised the exception, so end the traceback at the call that the signal has interrupted.
+        if trace.tb_frame.f_code is Interrupt.request.__code__ and last_foreign is not None:
+            last_foreign.tb_next = None
+        elif not str(trace.tb_frame.f_globals.get("__name__")).startswith("echomq."):
+            last_foreign = trace
         # Before Python 3.13, `f_locals` is a copy that keeps the variables alive if an error tracker has read it.
         # Reading it again refreshes that copy.
         trace.tb_frame.f_locals  # noqa: B018 - read for its side effect

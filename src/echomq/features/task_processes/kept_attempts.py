@@ -118,7 +118,11 @@ class KeptAttempts:
         else:
             args = (context, rebuild_exception(call.error) if job.error is None and call.error else job.error)
         hooks = self._find_hooks(call.hook)
-        async_hooks = list(filter(iscoroutinefunction, hooks))
-        failures = self._lifespans.run(await_hooks(async_hooks, args, raises=())) if async_hooks else []
+
+        async def run_async_hooks() -> list[tuple[_Hook, BaseException]]:
+            sentry.enter_scope(job)  # Sentry's asyncio integration has given this asyncio task a copy.
+            return await await_hooks(hooks, args, raises=())
+
+        failures = self._lifespans.run(run_async_hooks()) if any(map(iscoroutinefunction, hooks)) else []
         call_hooks(hooks, args, failures)
         call_hooks(self._after_hooks, (), [])
