@@ -14,7 +14,7 @@ APPLICATION = """
 from echomq import EchoMQ
 from leaks import LeakReport
 
-app = EchoMQ(task_defaults={{"executor": {executor!r}}})
+app = EchoMQ(task_defaults={defaults!r})
 app.add_middleware(LeakReport())
 CACHE = []
 
@@ -29,15 +29,19 @@ def leaky() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("executor", ["thread", "process"])
-async def test_reports_show_the_leaking_line_and_its_growth(tmp_path: Path, executor: str) -> None:
+@pytest.mark.parametrize("executor", ["thread", None])
+async def test_reports_show_the_leaking_line_and_its_growth(tmp_path: Path, executor: str | None) -> None:
     (tmp_path / "leaks.py").write_text(files_of(page("docs/reference/workers.md"))["leaks.py"], encoding="utf-8")
-    (tmp_path / "shop.py").write_text(APPLICATION.format(executor=executor), encoding="utf-8")
+    (tmp_path / "shop.py").write_text(
+        APPLICATION.format(defaults={"executor": executor} if executor else {}), encoding="utf-8"
+    )
     with valkey_server() as server:
         async with EchoMQ(server.url) as app:
             for name in ("innocent", "leaky") * 100:
                 await app.task_by_name(name).aenqueue()
-        async with start_worker(server.url, "--no-log-completed", app="shop:app", cwd=tmp_path) as worker:
+        async with start_worker(
+            server.url, "--no-log-completed", app="shop:app", cwd=tmp_path, ECHOMQ_PROCESSES=""
+        ) as worker:
             await worker.wait_for_output("CACHE.append", times=2)
             reports = [await worker.wait_for_output("KiB held by", times=times) for times in (1, 2)]
     first, second = (int(re.findall(r"\d+", report)[0]) for report in reports)

@@ -85,7 +85,7 @@ def succeed(level: int = logging.WARNING) -> None:
     logging.getLogger("shop").log(level, "Low on stock")
 
 
-@app.task(name="hang")
+@app.task(name="hang", executor="thread")
 def hang() -> None:
     report("Hanging")
     threading.Event().wait()

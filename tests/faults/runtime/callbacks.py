@@ -46,7 +46,9 @@ def redact(_task: str | None, values: dict[str, Any]) -> dict[str, Any]:
 thread_state = threading.local()
 faulty_credentials = threading.Event()
 app = EchoMQ(
-    credentials=credentials, connection=ConnectionOptions(reauth_interval=0.5), task_defaults={"max_attempts": 1}
+    credentials=credentials,
+    connection=ConnectionOptions(reauth_interval=0.5),
+    task_defaults={"max_attempts": 1, "executor": "thread"},
 )
 
 

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from echomq import EchoMQ
+from echomq import EchoMQ, Secret
 
 FORMAT = "APP %(levelname)s %(name)s %(message)s"
 CONSOLE: dict[str, Any] = {
@@ -72,7 +72,18 @@ def charge_card(order: int) -> None:
     raise ValueError(f"order {order} was declined")
 
 
-@app.task(name="thread", max_attempts=2, backoff=0)
+@app.task(name="default", max_attempts=2, backoff=0)
+def default(order: int) -> None:
+    charge_card(order)
+
+
+@app.task(name="secret", max_attempts=1)
+def secret(order: Secret[str]) -> None:
+    logging.getLogger("shop").warning("Charging order %s", order, extra={"card": order})
+    raise ValueError(f"order {order} was declined")
+
+
+@app.task(name="thread", max_attempts=2, backoff=0, executor="thread")
 def thread(order: int) -> None:
     charge_card(order)
 

@@ -26,7 +26,7 @@ async def deploy(
     target = "tests.faults.runtime.alerting:app"
     async with (
         EchoMQ(server.url) as app,
-        start_worker(server.url, *flags, app=target, GATE=str(gate), HANDLERS=handlers) as worker,
+        start_worker(server.url, *flags, app=target, GATE=str(gate), HANDLERS=handlers, ECHOMQ_PROCESSES="") as worker,
     ):
         yield app, worker
 
@@ -65,7 +65,7 @@ async def test_task_that_holds_a_handlers_lock_delays_no_other_job(server: RealS
         await worker.wait_for_output("Mailed", times=3)
 
 
-async def test_failing_handler_is_reported_once_and_fails_no_job(server: RealServer, gate: Path) -> None:
+async def test_failing_handler_is_reported_once_per_process_and_fails_no_job(server: RealServer, gate: Path) -> None:
     await asyncio.to_thread(gate.touch)
     async with deploy(server, gate, "chat mail") as (app, worker):
         for count in (1, 2):
@@ -75,8 +75,14 @@ async def test_failing_handler_is_reported_once_and_fails_no_job(server: RealSer
         await worker.wait_for_log("Job completed")
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
-    for text in ("Worker started", "Low on stock", "ChatHandler fails", "ConnectionRefusedError"):
-        assert sum(text in line for line in worker.log) == 1, text
+    # The worker process and the task process each report the handler.
+    for text, count in {
+        "Worker started": 1,
+        "Low on stock": 1,
+        "ChatHandler fails": 2,
+        "ConnectionRefusedError": 2,
+    }.items():
+        assert sum(text in line for line in worker.log) == count, text
 
 
 async def test_handler_can_use_the_database_and_enqueue(server: RealServer, gate: Path) -> None:

@@ -63,6 +63,7 @@ async def test_hooks_get_the_real_exception_result_and_state(server: RealServer)
     log = "\n".join(worker.log)
     assert "Ignoring an exception from Hooks.on_retry" in log
     assert "raise HttpError(500 + ctx.attempt)" in log
+    assert "time.sleep(600)\n  echomq.errors.JobTimeoutError" in log
 
 
 async def test_hooks_run_once_whatever_happens_to_the_process(server: RealServer, tmp_path: Path) -> None:

@@ -47,7 +47,7 @@ def in_thread(ctx: Context) -> int:
     return mail(ctx)
 
 
-@app.task(name="process", executor="process", max_attempts=1)
+@app.task(name="process", max_attempts=1)
 def in_process(ctx: Context) -> int:
     return mail(ctx)
 
@@ -77,7 +77,17 @@ def run_jobs(folder: Path, *prefix: str, environ: dict[str, str], **streams: Any
     (folder / "mail_tasks.py").write_text(TASKS)
     with valkey_server() as server, contextlib.closing(EchoMQ(server.url)) as app:
         jobs = [app.task_by_name(name).enqueue() for name in ("thread", "process", "loop") * 2]
-        command = [*prefix, sys.executable, "-m", "echomq", "worker", "mail_tasks:app", "--burst", "--processes", "1"]
+        command = [
+            *prefix,
+            sys.executable,
+            "-m",
+            "echomq",
+            "worker",
+            "mail_tasks:app",
+            "--burst",
+            "--process-pool-size",
+            "1",
+        ]
         settings = {"ECHOMQ_URL": server.url, **environ}
         with subprocess.Popen(command, cwd=folder, env=environ_without_settings() | settings, **streams) as worker:
             try:

@@ -55,9 +55,9 @@ def customers_in(event: Any) -> set[str]:
 async def test_each_dead_job_has_one_event_with_only_its_own_data(
     server: RealServer, tmp_path: Path, setup: str, flags: tuple[str, ...]
 ) -> None:
-    path, tasks = tmp_path / "events", ["thread", "coroutine", "process", "batch", "single"] * 2
+    path, tasks = tmp_path / "events", ["thread", "coroutine", "process", "batch", "single", "default"] * 2
     customers = [f"customer-{number}" for number in range(len(tasks))]
-    environ = {"SENTRY_SETUP": setup, "SENTRY_EVENTS": str(path)}
+    environ = {"SENTRY_SETUP": setup, "SENTRY_EVENTS": str(path), "ECHOMQ_PROCESSES": ""}
     async with EchoMQ(server.url) as app, start_worker(server.url, *flags, app=APP, **environ) as worker:  # type: ignore[arg-type]
         await enqueue(app, "succeed", "customer-earlier")
         await worker.wait_for_log("Working for customer-earlier", times=3)
@@ -78,6 +78,7 @@ async def test_each_dead_job_has_one_event_with_only_its_own_data(
     assert sorted(event["tags"]["echomq.job_id"] for event in errors) == sorted(job_ids)
     places_by_task = {
         "thread": {"dependency", "attempt3", "step", "on_failure"},  # Its sleep has ended attempt 1.
+        "default": {"dependency", "attempt3", "step", "on_failure"},
         "coroutine": {"dependency", "task", "on_failure"},
         "single": {"task", "on_failure"},
         "process": {"on_failure"},  # The worker sends this event, and the task's scope was in another process.
@@ -95,9 +96,9 @@ async def test_each_dead_job_has_one_event_with_only_its_own_data(
         assert set(re.findall(r"JOB\w+", json.dumps(event["breadcrumbs"]))) <= {job_ids[index]}
     assert len({event["contexts"]["trace"]["trace_id"] for event in errors}) == len(errors)
 
-    # Both process jobs have run in one task process. Lifespans do not run there, so they cannot initialize Sentry.
+    # Both process jobs have run in one task process.
     messages = {event["message"]: event for event in events if "message" in event}
-    expected = [] if "lifespan" in setup else [customers[2], customers[7]]
+    expected = [customers[2], customers[8]]
     assert sorted(messages) == [f"Message for {customer}" for customer in expected]
     for customer in expected:
         event = messages[f"Message for {customer}"]
@@ -110,7 +111,13 @@ async def run_until_dead(server: RealServer, path: Path, tasks: list[str], **arg
         for task in tasks:
             await enqueue(app, task, "customer-0", **args)
     async with start_worker(
-        server.url, "--burst", app=APP, SENTRY_SETUP="after app", SENTRY_EVENTS=str(path)
+        server.url,
+        "--burst",
+        app=APP,
+        SENTRY_SETUP="after app",
+        SENTRY_EVENTS=str(path),
+        ECHOMQ_PROCESSES="",
+        SENTRY_NEEDS_FLUSH="1",
     ) as worker:
         await worker.exit_code()
     return read_events(path)
@@ -136,6 +143,11 @@ async def test_exception_that_the_task_has_reported_is_not_sent_again(server: Re
 async def test_exception_that_a_batch_has_reported_is_not_sent_again(server: RealServer, tmp_path: Path) -> None:
     (event,) = await run_until_dead(server, tmp_path / "events", ["batch_logs_error"] * 3, value="x")
     assert event["logger"] == "shop"
+
+
+async def test_event_is_sent_before_the_next_job_can_kill_the_process(server: RealServer, tmp_path: Path) -> None:
+    events = await run_until_dead(server, tmp_path / "events", ["renamed", "crash"])
+    assert [event["exception"]["values"][-1]["type"] for event in events] == ["ValueError", "TaskProcessExitedError"]
 
 
 async def test_event_keeps_the_transaction_name_that_the_task_has_set(server: RealServer, tmp_path: Path) -> None:

@@ -25,15 +25,25 @@ def sdk(submodule: str = "") -> Any:
     return importlib.import_module(f"sentry_sdk{submodule}")
 
 
+def write(event: Any) -> None:
+    with Path(os.environ["SENTRY_EVENTS"]).open("ab", buffering=0) as file:
+        file.write(json.dumps(event).encode() + b"\n")
+
+
 def start_sentry() -> None:
+    unsent: list[Any] = []
+
     class FileTransport(sdk().Transport):  # type: ignore[misc]
         def capture_envelope(self, envelope: Any) -> None:
             if (event := envelope.get_event()) is not None:
                 self.capture_event(event)
 
+        def flush(self, *_args: object, **_kwargs: object) -> None:
+            while unsent:
+                write(unsent.pop(0))
+
         def capture_event(self, event: Any) -> None:
-            with Path(os.environ["SENTRY_EVENTS"]).open("ab", buffering=0) as file:
-                file.write(json.dumps(event).encode() + b"\n")
+            (unsent.append if os.environ.get("SENTRY_NEEDS_FLUSH") else write)(event)
 
     # Before version 3, log records of this level become events by default.
     integrations = [sdk(".integrations.logging").LoggingIntegration(event_level=logging.ERROR)]
@@ -115,12 +125,14 @@ def charge(customer: str) -> None:
     raise ValueError(customer)
 
 
-@app.task(name="thread", max_attempts=2, backoff=0)
 def thread(ctx: Context, customer: Customer) -> None:
     ctx.sleep("pause", 0.01)
     work_for(customer, f"attempt{ctx.attempt}")
     ctx.step("charge", charge, customer)
 
+
+app.task(name="thread", max_attempts=2, backoff=0, executor="thread")(thread)
+app.task(name="default", max_attempts=2, backoff=0)(thread)
 
 both_running = asyncio.Barrier(2)
 
@@ -168,6 +180,11 @@ def log_and_raise(customer: str) -> None:
 @app.batch_task(name="batch_logs_error", max_size=3, max_wait=600, max_attempts=1)
 def batch_logs_error(items: list[BatchItem[str, None]]) -> None:
     log_and_raise(items[0].value)
+
+
+@app.task(name="crash", max_attempts=1)
+def crash() -> None:
+    os._exit(1)
 
 
 @app.task(name="renamed", max_attempts=1)
