@@ -1,0 +1,110 @@
+"""Tasks that name no executor, and are only correct if they have their process to themselves."""
+
+import importlib
+import os
+import re
+import signal
+import socket
+import time
+from collections.abc import Iterator
+from io import BytesIO
+from pathlib import Path
+
+from echomq import EchoMQ
+
+app = EchoMQ()
+
+
+def emit(event: str) -> None:
+    os.write(1, f"{event} {os.getpid()}\n".encode())
+
+
+def listen() -> socket.socket:
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind("socket")  # Like a port, which only one process can have.
+    return listener
+
+
+if os.environ.get("LISTENS") == "import":
+    _listener = listen()
+
+
+@app.lifespan
+def serve() -> Iterator[None]:
+    if os.environ.get("LISTENS") == "lifespan":
+        with listen():
+            yield
+    else:
+        yield
+
+
+@app.lifespan(queues=["model"], concurrency=2)
+def load_model() -> Iterator[None]:
+    emit("loaded")
+    yield
+
+
+@app.task(max_attempts=1)
+def draw_chart(customer: str) -> str:
+    """Return the title of the chart that was saved."""
+    pyplot = importlib.import_module("matplotlib.pyplot")
+    pyplot.figure(figsize=(1, 1))
+    pyplot.title(customer)
+    time.sleep(0.01)  # Load the data.
+    pyplot.plot([1, 2])
+    pyplot.axis("off")
+    pyplot.savefig(BytesIO(), format="raw")
+    title: str = pyplot.gca().get_title()
+    pyplot.close()
+    return title
+
+
+@app.task(max_attempts=1)
+def render_pdf(pages: int) -> int:
+    """Return the number of pixels."""
+    pdfium = importlib.import_module("pypdfium2")
+    with pdfium.PdfDocument.new() as created:
+        for _ in range(pages):
+            created.new_page(300, 300).close()
+        created.save(data := BytesIO())
+    with pdfium.PdfDocument(data.getvalue()) as document:
+        return sum(bitmap.width * bitmap.height for bitmap in (page.render() for page in document))
+
+
+@app.task(max_attempts=1)
+def use_alarm() -> str:
+    def give_up(*_: object) -> None:
+        raise TimeoutError
+
+    signal.signal(signal.SIGALRM, give_up)
+    signal.alarm(1)
+    try:
+        time.sleep(600)
+    except TimeoutError:
+        return "gave up"
+    return "slept"
+
+
+@app.task
+def backtrack() -> None:
+    emit("matching")
+    re.match(r"(a+)+$", "a" * 80 + "b")
+
+
+def _wait(gate: str) -> int:
+    emit("began")
+    time.sleep(0.005)
+    while not Path(gate).exists():
+        time.sleep(0.01)
+    emit("ended")
+    return os.getpid()
+
+
+@app.task(max_attempts=1)
+def wait(gate: str) -> int:
+    return _wait(gate)
+
+
+@app.task(queue="model", max_attempts=1)
+def predict(gate: str) -> int:
+    return _wait(gate)
