@@ -15,7 +15,7 @@ if "NEVER_FROZEN" in os.environ:  # A busy test machine can stall a process for 
     vars(placement)["_FROZEN_AFTER_MS"] = vars(fetcher)["_MAX_REPLY_DELAY_MS"] = 60_000
     vars(placement)["_RESUME_GRACE_MS"] = 60_000
 
-app = EchoMQ()
+app = EchoMQ(task_defaults={"executor": "thread"})
 _thread_state = threading.local()
 
 

@@ -191,6 +191,14 @@ async def test_strict_priority_decides_the_turns(app: EchoMQ, queue: str, jobs: 
     assert jobs.started[:20].count("low") <= 1  # Before its first fetch, the worker knows of no backlog.
 
 
+async def test_lanes_share_the_turns_by_worker_time(app: EchoMQ, queue: str, jobs: Jobs) -> None:
+    await jobs.define("long", lambda: time.sleep(0.04), lane="long").aenqueue_many([()] * 60)
+    await jobs.define("short", lambda: time.sleep(0.002), lane="short").aenqueue_many([()] * 60)
+    async with running_worker(Worker(app, options=fast_options())):
+        await until(lambda: jobs.started.count("short") == 60)
+        assert 1 <= jobs.started.count("long") <= 30
+
+
 async def test_short_jobs_are_claimed_ahead_of_their_turn(app: EchoMQ, queue: str, jobs: Jobs) -> None:
     ahead: list[int] = []
     task = jobs.define("default", lambda: ahead.append(worker.stats.claimed - len(jobs.started)))
