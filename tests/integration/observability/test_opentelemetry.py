@@ -31,8 +31,10 @@ FastAPIInstrumentor.instrument_app(api)
 
 @api.post("/orders")
 async def order():
-    for task in (crashes, raises, coroutine, thread, process):
+    for task in (crashes, raises, coroutine, thread, process, default, step_raises):
         await task.aenqueue()
+    for seconds in (0, 0, 0, 0, 0, 600):
+        await sleeps.aenqueue(seconds)
 
 async def main():
     headers = {{"traceparent": "00-{TRACE_ID}-00f067aa0ba902b7-01", "baggage": "tenant=acme"}}
@@ -69,7 +71,7 @@ def ancestry(spans: Spans, name: str) -> list[Any]:
     return chain
 
 
-@pytest.mark.parametrize("kind", ["coroutine", "thread", "process"])
+@pytest.mark.parametrize("kind", ["coroutine", "thread", "process", "default"])
 def test_request_is_connected_to_its_job(spans: Spans, kind: str) -> None:
     request, *_, send, attempt, inner = ancestry(spans, f"in {kind}")
     assert [(span["name"], span["kind"]) for span in (request, send, attempt)] == [
@@ -83,7 +85,7 @@ def test_request_is_connected_to_its_job(spans: Spans, kind: str) -> None:
     assert inner["attributes"] == {"tenant": "acme"}
 
 
-@pytest.mark.parametrize("kind", ["coroutine", "thread", "process"])
+@pytest.mark.parametrize("kind", ["coroutine", "thread", "process", "default"])
 def test_job_enqueued_by_a_job_continues_the_trace(spans: Spans, kind: str) -> None:
     chain = ancestry(spans, f"after {kind}")
     assert chain[:-3] == ancestry(spans, f"in {kind}")[:-1]
@@ -95,8 +97,17 @@ def test_process_task_exports_its_own_spans(spans: Spans) -> None:
     assert ancestry(spans, "in process")[-1]["pid"] != ancestry(spans, "in thread")[-1]["pid"]
 
 
+def test_process_whose_job_has_timed_out_exports_all_of_its_spans(spans: Spans) -> None:
+    attempts = [
+        s for s in spans.values() if s["name"] == "process default" and s["attributes"]["echomq.task"] == "sleeps"
+    ]
+    assert [span["attributes"].get("error.type") for span in attempts] == [None] * 5 + ["echomq.errors.JobTimeoutError"]
+    assert {span["pid"] for span in attempts} == {ancestry(spans, "in default")[-1]["pid"]}
+
+
 @pytest.mark.parametrize(
-    ("task", "error_type"), [("raises", "ValueError"), ("crashes", "echomq.errors.TaskProcessExitedError")]
+    ("task", "error_type"),
+    [("raises", "ValueError"), ("step_raises", "ValueError"), ("crashes", "echomq.errors.TaskProcessExitedError")],
 )
 def test_failure_in_a_process_has_one_span(spans: Spans, task: str, error_type: str) -> None:
     (span,) = [s for s in spans.values() if s["name"] == "process default" and s["attributes"]["echomq.task"] == task]

@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -10,7 +11,7 @@ from opentelemetry import baggage, trace
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 
-from echomq import EchoMQ
+from echomq import Context, EchoMQ
 from echomq.observability.opentelemetry import OpenTelemetryMiddleware
 
 
@@ -48,10 +49,26 @@ async def coroutine() -> None:
     await follow_up.aenqueue("coroutine")
 
 
-@app.task(name="thread")
+@app.task(name="thread", executor="thread")
 def thread() -> None:
     work("in thread")
     follow_up.enqueue("thread")
+
+
+@app.task(name="default")
+def default() -> None:
+    work("in default")
+    follow_up.enqueue("default")
+
+
+@app.task(name="sleeps", timeout=0.3, max_attempts=1)
+def sleeps(seconds: float) -> None:
+    time.sleep(seconds)
+
+
+@app.task(name="step_raises", max_attempts=1)
+def step_raises(ctx: Context) -> None:
+    ctx.step("parse", int, "x")
 
 
 @app.task(name="process", executor="process")

@@ -460,6 +460,7 @@ class Replay:
         # The task got copies of the errors. Use the original tracebacks, which show where each function has raised.
         for name, original in list(self._originals.items()):
             if error is (copy := self._failures.get(name)):
+                vars(original).update(vars(error) | vars(original))  # Tracing marks the errors that it has seen.
                 error = original
             elif copy is not None:
                 copy.__traceback__, copy.__cause__ = original.__traceback__, original.__cause__
