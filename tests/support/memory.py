@@ -1,12 +1,13 @@
 """Imitates a container's memory limit for `echomq worker`, without the privileges that a control group needs.
 
-A limit has two effects, and a test can choose either or both. `REPORTED_LIMIT` makes the supervisor see it, and
+A limit has two effects, and a test can choose either or both. `REPORTED_LIMIT` makes the worker see it, and
 `kill_at_limit` enforces it as the kernel would.
 """
 
 import contextlib
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import psutil
 
@@ -20,15 +21,22 @@ if is_supervisor and sys.platform == "linux":
     # Adopt orphans as PID 1 of a container does. Otherwise, a fork server escapes the limit when its parent exits.
     PR_SET_CHILD_SUBREAPER = 36
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-if is_supervisor and "MEMORY_LIMIT" in os.environ:
-    from echomq.supervisor import memory
-    from tests.support.memory import total_memory
+if "CGROUP_DIR" in os.environ:
+    from pathlib import Path
+    from echomq.features.task_processes import machine
 
-    memory.available_memory = lambda: max(0, int(os.environ["MEMORY_LIMIT"]) - total_memory(os.getpid()))
+    machine.list_cgroups = lambda *_: [Path(os.environ["CGROUP_DIR"])]
 """
-"""The text of a `sitecustomize.py`. The variable `MEMORY_LIMIT` has the bytes that the command may use."""
+"""The text of a `sitecustomize.py`. The variable `CGROUP_DIR` names the result of `create_cgroup`."""
 
 _CHECK_INTERVAL_S = 0.02
+
+
+def create_cgroup(root: Path, limit_bytes: int) -> str:
+    """Return a folder like that of a control group which shows its limit but not its use, as on Heroku."""
+    (directory := root / "cgroup").mkdir(exist_ok=True)
+    (directory / "memory.limit_in_bytes").write_text(f"{limit_bytes}\n")
+    return str(directory)
 
 
 def total_memory(pid: int) -> int:

@@ -14,7 +14,7 @@ from echomq import JobState
 from tests.chaos.clients import Worker
 from tests.chaos.deploy.events import Event, Running, Started, Step, open_history
 from tests.chaos.memory.application import Work, create_app
-from tests.support.memory import MIB, REPORTED_LIMIT, kill_at_limit
+from tests.support.memory import MIB, REPORTED_LIMIT, create_cgroup, kill_at_limit
 from tests.support.servers import valkey_server
 
 _MODEL = 120
@@ -35,14 +35,17 @@ if "-c" in sys.orig_argv and any(each.endswith(":app") for each in sys.orig_argv
 def run_memory(seed: int, directory: Path, *, module: str | None, source: Path | None = None) -> dict[str, str]:
     """Run once, and return the broken guarantees. The arguments are those of `run_deploy`."""
     rng, history = random.Random(seed), open_history(directory)
-    processes, is_preloaded, room = rng.randint(2, 3), rng.random() < 0.5, rng.randint(150, 300)
+    processes, is_preloaded, room = rng.choice([1, 1, 2, 3]), rng.random() < 0.5, rng.randint(150, 300)
+    is_default = processes == 1  # Its first task process enters the lifespan too.
     # An idle command has a supervisor, worker processes with one task process each, and perhaps a fork server.
-    limit = room + _MODEL * (1 if is_preloaded else processes) + _IDLE_PROCESS * (1 + 2 * processes + is_preloaded)
+    models = 1 if is_preloaded else processes + is_default
+    limit = room + _MODEL * models + _IDLE_PROCESS * (1 + 2 * processes + (is_preloaded or is_default))
     max_crashes = rng.randint(1, 3)  # A low limit gets more jobs to the run after which a kill is final.
-    flags = [f"--processes={processes}", f"--process-pool-size={processes}", f"--max-crashes={max_crashes}"]
+    flags = [f"--max-crashes={max_crashes}"]
+    flags += [] if is_default else [f"--processes={processes}", f"--process-pool-size={processes}"]
     flags += ["--preload"] * is_preloaded + [f"--max-memory={_MODEL + room}M"] * (rng.random() < 0.5)
     environment = {"CHAOS_IMPORTED_MODEL" if is_preloaded else "CHAOS_LIFESPAN_MODEL": str(_MODEL)}
-    environment |= {"MEMORY_LIMIT": str(limit * MIB)} if rng.random() < 0.5 else {}
+    environment |= {"CGROUP_DIR": create_cgroup(directory, limit * MIB)} if rng.random() < 0.5 else {}
     history.append(Step(f"limit of {limit} MiB, {flags}, {environment}"))
     jobs = [Work(number, rng.randint(10, room), rng.randint(2, 10) / 10) for number in range(1, _JOBS + 1)]
     jobs.insert(rng.randrange(_JOBS), Work(_NEVER_FITS, limit, 3600))

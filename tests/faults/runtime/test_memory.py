@@ -17,7 +17,7 @@ from echomq import JobFailedError, JobHandle
 from echomq.app import state_of
 from echomq.protocol.ack.calls import release
 from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
-from tests.support.memory import MIB, REPORTED_LIMIT, kill_at_limit, total_memory
+from tests.support.memory import MIB, REPORTED_LIMIT, create_cgroup, kill_at_limit, total_memory
 from tests.support.servers import RealServer
 from tests.support.workers import eventually, until, wait_for_counts
 
@@ -49,7 +49,7 @@ class Container:
     ) -> AsyncIterator[WorkerCommand]:
         environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(self.root), str(ROOT), os.environ.get("PYTHONPATH")]))
         if reported is not None:
-            environ["MEMORY_LIMIT"] = str(reported * MIB)
+            environ["CGROUP_DIR"] = create_cgroup(self.root, reported * MIB)
         flags = ("--queues=default", *flags)
         async with start_worker(self.url, *flags, app=f"{MODULE}:app", HOLD=str(self.hold), **environ) as worker:
             with kill_at_limit(worker.pid, enforced * MIB) as self.limit:

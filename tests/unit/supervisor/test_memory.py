@@ -2,15 +2,12 @@
 
 import subprocess
 import sys
-from pathlib import Path
-from types import SimpleNamespace
 
-import psutil
 import pytest
 
-from echomq.supervisor.memory import MIB, Footprint, ProcessMemory, Room, available_memory, find_room, measure
+from echomq.features.task_processes.machine import MIB
+from echomq.supervisor.memory import Footprint, ProcessMemory, Room, find_room, measure
 
-V1 = "4:memory:/docker/a\n0::/\n"
 FORKS = """
 import os, sys
 pages = b"x" * 100 * 2**20
@@ -21,43 +18,41 @@ sys.stdin.read()
 
 
 def process(own: int, preloaded: int = 0, **flags: bool) -> ProcessMemory:
-    return ProcessMemory(Footprint(own, preloaded), **flags)
+    return ProcessMemory(Footprint(own, preloaded), extra_bytes=0, **flags)
 
 
 @pytest.mark.parametrize(
     ("processes", "limit", "is_fork", "expected"),
     [
-        pytest.param([process(100), process(300)], None, False, Room(300, 300, 1000), id="the largest is copied"),
-        pytest.param([process(100), process(100)], 250, False, Room(100, 250, 700), id="each may grow to the limit"),
-        pytest.param([process(300), process(100)], 250, False, Room(300, 300, 850), id="an excess frees nothing"),
-        pytest.param([process(100, takes_jobs=False)], 250, False, Room(100, 250, 1000), id="one that drains ends"),
-        pytest.param([process(400), process(30, is_new=True)], None, False, Room(400, 400, 630), id="one is loading"),
-        pytest.param([process(30, 4000)], None, True, Room(30, 30, 1000), id="a fork shares the import"),
-        pytest.param([process(30, 4000)], None, False, Room(4030, 4030, 1000), id="a new release does not"),
-        pytest.param([process(30, 4000)], 4200, True, Room(30, 200, 830), id="the limit includes the import"),
-        pytest.param([process(100)], 2000, False, Room(100, 2000, 0), id="more is reserved than is free"),
+        pytest.param([process(100), process(300)], None, False, Room(300, 1000), id="the largest is copied"),
+        pytest.param([process(100), process(100)], 250, False, Room(100, 700), id="each may grow to the limit"),
+        pytest.param([process(300), process(100)], 250, False, Room(300, 850), id="an excess frees nothing"),
+        pytest.param([process(100, takes_jobs=False)], 250, False, Room(100, 1000), id="one that drains ends"),
+        pytest.param([process(400), process(30, is_new=True)], None, False, Room(400, 630), id="one is loading"),
+        pytest.param([process(30, 4000)], None, True, Room(30, 1000), id="a fork shares the import"),
+        pytest.param([process(30, 4000)], None, False, Room(4030, 1000), id="a new release does not"),
+        pytest.param([process(30, 4000)], 4200, True, Room(30, 830), id="the limit includes the import"),
+        pytest.param([process(100)], 2000, False, Room(100, 0), id="more is reserved than is free"),
         pytest.param([process(0)], 250, False, None, id="processes cannot be read"),
     ],
 )
 def test_room(processes: list[ProcessMemory], limit: int | None, *, is_fork: bool, expected: Room | None) -> None:
-    assert (
-        find_room(processes, free_bytes=1000, max_memory_bytes=limit or 0, is_fork=is_fork, is_added=True) == expected
-    )
+    assert find_room(processes, free_bytes=1000, max_memory_bytes=limit or 0, is_fork=is_fork) == expected
 
 
 def test_room_is_unknown_without_the_free_memory() -> None:
-    assert find_room([process(100)], free_bytes=None, max_memory_bytes=0, is_fork=False, is_added=False) is None
+    assert find_room([process(100)], free_bytes=None, max_memory_bytes=0, is_fork=False) is None
 
 
-def test_replacement_only_needs_room_for_a_copy() -> None:
-    room = find_room([process(100)], free_bytes=1000, max_memory_bytes=250, is_fork=False, is_added=False)
-    assert room == Room(100, 100, 850)
+def test_replacement_needs_no_room_for_running_jobs_or_a_grown_pool() -> None:
+    grown = ProcessMemory(Footprint(900), extra_bytes=800)
+    assert find_room([grown], free_bytes=150, max_memory_bytes=0, is_fork=False) == Room(100, 150)
 
 
 def test_preloaded_import_is_reserved_for_the_process_that_imports_it_and_not_for_its_forks() -> None:
     processes = [process(100, 300, takes_jobs=False), process(20, is_new=True), process(0, is_new=True, is_fork=True)]
-    room = find_room(processes, free_bytes=1000, max_memory_bytes=0, is_fork=True, is_added=False)
-    assert room == Room(100, 100, 1000 - 380 - 100)
+    room = find_room(processes, free_bytes=1000, max_memory_bytes=0, is_fork=True)
+    assert room == Room(100, 1000 - 380 - 100)
 
 
 @pytest.mark.slow
@@ -73,34 +68,3 @@ def test_pages_that_processes_share_are_counted_once() -> None:
         [other] = {pid for pid, parent in parents.items() if parent == root.pid} - {leaf}
         fork = measure({leaf: root.pid, other: root.pid})[leaf]  # As if the root were a fork server.
         assert fork.own_bytes < 20 * MIB < 100 * MIB < fork.preloaded_bytes
-
-
-@pytest.mark.parametrize(
-    ("membership", "files", "expected"),
-    [
-        ("", {}, 9_000),
-        ("0::/\n", {"memory.max": "max", "memory.current": "700"}, 9_000),
-        ("0::/\n", {"memory.max": "99000", "memory.current": "700"}, 9_000),
-        ("0::/\n", {"memory.max": "1000", "memory.current": "700"}, 300),
-        ("0::/\n", {"memory.max": "1000", "memory.current": "700", "memory.stat": "anon 5\nactive_file 20"}, 320),
-        ("0::/pod/a\n", {"pod/memory.max": "1000", "pod/memory.current": "1001"}, 0),
-        (
-            V1,
-            {
-                "memory/memory.limit_in_bytes": "1000",
-                "memory/memory.usage_in_bytes": "700",
-                "memory/memory.stat": "inactive_file 1\ntotal_inactive_file 50",
-            },
-            350,
-        ),
-    ],
-)
-def test_lowest_of_the_machine_and_the_containers_applies(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, membership: str, files: dict[str, str], expected: int
-) -> None:
-    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=9_000))
-    contents = {f"sys/fs/cgroup/{name}": f"{text}\n" for name, text in files.items()}
-    for name, text in (contents | {"proc/self/cgroup": membership}).items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text)
-    assert available_memory(tmp_path) == expected

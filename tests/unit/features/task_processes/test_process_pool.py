@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
 import pytest
@@ -28,8 +27,7 @@ from echomq.engine.worker.stats import TASK_PROCESS_BYTES
 from echomq.errors import EchoMQError, JobTimeoutError, ServerError, TaskProcessExitedError
 from echomq.features.output.writer import OutputChannel
 from echomq.features.task_processes import process_pool, task_process
-from echomq.features.task_processes.ipc import RunResult, UpdateReply, UpdateRequest
-from echomq.features.task_processes.process_pool import ProcessPool
+from echomq.features.task_processes.ipc import UpdateReply, UpdateRequest
 from echomq.features.task_processes.task_process import TaskProcess
 from echomq.protocol import Completion
 from tests.support.executor import saturated_executor
@@ -37,7 +35,6 @@ from tests.unit.engine.worker.execution import cpu_tasks
 from tests.unit.engine.worker.execution.harness import (
     ExecutorHarness,
 )
-from tests.unit.engine.worker.helpers import ManualLoopTime
 from tests.unit.features.task_processes.pool_helpers import (
     JOB_ID,
     eventually,
@@ -497,31 +494,28 @@ async def test_import_that_hangs_fails_the_attempt(monkeypatch: pytest.MonkeyPat
         assert not pool.pids
 
 
-async def test_fetch_limit_leaves_process_jobs_to_other_workers(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def run_job() -> None:
-        await exchange(pool, request_for(cpu_tasks.pid), on_update=mock.Mock())
+@pytest.mark.slow
+async def test_fetch_limit_leaves_jobs_to_other_workers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_pool, "_FETCH_PAUSE_S", 0.01)
+    request = request_for(cpu_tasks.pid)
+    assert request.load is not None
+    async with open_pool(10) as pool:
 
-    clock, receivers = ManualLoopTime(monkeypatch), list[Any]()
-    pool, changes = ProcessPool(2), mock.Mock()
-    pool.add_listener(changes)
-    process = mock.MagicMock(send=lambda _, receiver: receivers.append(receiver), job_count=0, sent_at=0)
-    monkeypatch.setattr(pool, "_load", mock.AsyncMock(return_value=process))
-    monkeypatch.setattr(pool, "_discard", mock.Mock())
+        def limits(unidentified: int = 0) -> list[int]:
+            return [pool.fetch_limit(unidentified, only_processes=only) for only in (True, False)]
 
-    def limits(unidentified: int = 0) -> list[int]:
-        return [pool.fetch_limit(unidentified, only_processes=only) for only in (True, False)]
-
-    assert (limits(), limits(1), limits(2)) == ([2, 2], [1, 1], [0, 0])
-    runs = asyncio.gather(*(run_job() for _ in range(2)))
-    released = asyncio.create_task(run_job())
-    await clock.advance(0)
-    assert limits() == [0, 1]
-    released.cancel()
-    await clock.advance(0)
-    assert limits() == [0, 0]
-    await clock.advance(1_001)
-    assert (limits(), limits(1), changes.call_count) == ([0, 1], [0, 0], 2)  # A mixed queue is not starved.
-    for receiver in receivers:
-        receiver.on_result(RunResult(1))
-    await runs
-    assert (limits(), changes.call_count) == ([2, 2], 4)
+        assert (limits(), limits(1)) == ([1, 1], [0, 0])
+        await pool.start([request.load])
+        assert (limits(), limits(1), limits(3)) == ([3, 3], [2, 2], [0, 0])  # Two more show whether to grow.
+        pool.resize(1)
+        running, released, changes = mock.Mock(load=request.load), mock.Mock(load=request.load), mock.Mock()
+        pool.add_listener(changes)
+        pool.acquire(running)
+        pool.acquire(released)
+        assert limits() == [0, 1]
+        pool.withdraw(released)
+        assert limits() == [0, 0]
+        await eventually(lambda: changes.call_count == 2)
+        assert (limits(), limits(1)) == ([0, 1], [0, 0])  # A mixed queue is not starved.
+        pool.release(*running.on_process.call_args.args)
+        assert (limits(), changes.call_count) == ([1, 1], 3)
