@@ -55,7 +55,6 @@ _SPAWN_RETRY_DELAY_S: Final = 1.0
 _NO_PROCESS_DEFER_MS: Final = 5_000
 _MIN_START_PAUSE_S: Final = 5.0
 _MAX_START_PAUSE_S: Final = 3600.0
-"""After a failed start, the pool does not grow for a while. The pause doubles, as the cause may be a port in use."""
 _FETCH_PAUSE_S: Final = 1.0
 """After a job gives up waiting for a process, how long the worker only claims jobs for free processes."""
 _SHORT_JOB_S: Final = 0.02
@@ -97,6 +96,24 @@ class Waiter(Protocol):
 
     def on_error(self, error: BaseException) -> None:
         """Learn that the job gets no process, because none could start or import its task."""
+
+
+class _StartPause:
+    """The pause after failed starts. It doubles each time, because the cause may last, such as a port in use."""
+
+    def __init__(self) -> None:
+        self.failures = 0
+        self._ends_at = -math.inf
+
+    @property
+    def is_over(self) -> bool:
+        return SYSTEM_CLOCK.monotonic() >= self._ends_at
+
+    def record_failure(self) -> None:
+        if self.is_over:  # Processes that were started together count once.
+            pause_s = min(_MIN_START_PAUSE_S * 2 ** min(self.failures, 20), _MAX_START_PAUSE_S)
+            self._ends_at = SYSTEM_CLOCK.monotonic() + pause_s
+            self.failures += 1
 
 
 class ProcessPool:
@@ -153,8 +170,8 @@ class ProcessPool:
         self._expected_bytes: int | None = None
         self._starting: set[asyncio.Task[BaseException | None]] = set()
         self._changed = asyncio.Event()  # Set when a start has ended, or a shutdown begins.
-        self._failed_starts = 0  # In a row.
-        self._next_start_at = -math.inf
+        self._growth_pause = _StartPause()
+        self._exclusive_pause = _StartPause()  # Until the next try to regain `can_run_exclusive`.
         self.busy = 0
         self._loop = asyncio.get_running_loop()
         self._fetch_pause: asyncio.TimerHandle | None = None
@@ -187,12 +204,12 @@ class ProcessPool:
     @property
     def may_grow(self) -> bool:
         """Whether a further process may be started. False during a shutdown, and for a while after a failed start."""
-        return not self._is_stopping and SYSTEM_CLOCK.monotonic() >= self._next_start_at
+        return not self._is_stopping and self._growth_pause.is_over
 
     @property
     def unreachable(self) -> int:
         """How many of its `size` processes the pool cannot start, even if all of its jobs only wait."""
-        is_capped = self._failed_starts or self._scaler.cap not in (None, Cap.CPUS)
+        is_capped = self._growth_pause.failures or self._scaler.cap not in (None, Cap.CPUS)
         return max(0, self.size - max(1, self.count)) if is_capped else 0
 
     def resize(self, size: int) -> None:
@@ -252,12 +269,13 @@ class ProcessPool:
         if self._is_stopping:
             while self.idle:
                 self.give_up(self.idle[-1])
-        elif self.may_grow and not (self.can_run_exclusive or self._starting) and self.size:
-            # The cause may have been an outage, or the memory of the worker process that this one has replaced.
-            if await self._scaler.explain_no_room(self._expected_bytes) is None and self.may_grow:
-                self._start_process(self._loads)
-        elif self._line:
+            return
+        if self._line:
             self._grow()
+        if not (self.can_run_exclusive or self._starting) and self.size and self._exclusive_pause.is_over:  # noqa: SIM102
+            # The cause may have been an outage, or the memory of the worker process that this one has replaced.
+            if await self._scaler.explain_no_room(self._expected_bytes) is None and not self._is_stopping:
+                self._start_process(self._loads)
 
     async def read_stacks(self) -> dict[str, str]:
         """Return the stacks of the running jobs by job id. Can be awaited in any thread."""
@@ -282,7 +300,7 @@ class ProcessPool:
             only_processes: Whether all jobs of the queue need a process.
         """
         capacity = ready = self.busy + len(self.idle)
-        if ready < self.size and self._fetch_pause is None and (not self._failed_starts or self.may_grow):
+        if ready < self.size and self._fetch_pause is None and (not self._growth_pause.failures or self.may_grow):
             capacity += self._scaler.lookahead(ready, has_short_jobs=self.has_short_jobs)
         free = min(capacity or 1, self.size) - self.busy - len(self._line) - unidentified
         if free > 0:
@@ -377,7 +395,7 @@ class ProcessPool:
                 self._line[waiter], is_waiting = True, False
                 self._line.move_to_end(waiter, last=False)
             elif is_waiting and waiter.load.is_exclusive and isinstance(error, EchoMQError | EndAttempt):
-                self._record_failed_start(error)
+                self._record_failed_start(error, self._exclusive_pause)
                 self._stop_exclusive(waiter.load)
                 error = EndAttempt(ReleaseAction())
             self._end_turn()
@@ -481,8 +499,8 @@ class ProcessPool:
         if has_exclusive and not self.can_run_exclusive:
             LOG.info("A task process has started, so tasks that name no executor run in task processes again")
             self.can_run_exclusive = True
-        if self.can_run_exclusive:
-            self._failed_starts, self._next_start_at = 0, -math.inf
+            self._exclusive_pause = _StartPause()
+        self._growth_pause = _StartPause()
         self._scaler.add(process)
         self.idle.insert(0, process)
         self._trim()
@@ -492,10 +510,12 @@ class ProcessPool:
 
     def _handle_failed_start(self, error: BaseException, loads: Sequence[LoadRequest]) -> None:
         """Stop growing for a while. The waiting jobs are only affected if no other process is going to run them."""
-        self._record_failed_start(error)
+        exclusive = [load for load in loads if load.is_exclusive]
+        ends_exclusive = exclusive and not (self.count and self.can_run_exclusive)
+        self._record_failed_start(error, self._exclusive_pause if ends_exclusive else self._growth_pause)
         if self.count:
             return
-        if exclusive := [load for load in loads if load.is_exclusive]:
+        if exclusive:
             self._stop_exclusive(exclusive[-1])
             self._replenish()
         elif self._line and (oldest := next(iter(self._line))).load.task_name in {load.task_name for load in loads}:
@@ -504,14 +524,11 @@ class ProcessPool:
         self._serve()
         self._notify_listeners()
 
-    def _record_failed_start(self, error: BaseException) -> None:
-        # `_spawn` has logged an `EndAttempt`. A pool with processes that work repeats the same failure unprompted.
-        if isinstance(error, EchoMQError) and not self._failed_starts:
-            outcome = f". The pool stays at {self.busy + len(self.idle)} of {self.size} for now" if self.busy else ""
+    def _record_failed_start(self, error: BaseException, pause: _StartPause) -> None:
+        if isinstance(error, EchoMQError) and not pause.failures:  # `_spawn` has logged an `EndAttempt`.
+            outcome = f". The pool stays at {ready} of {self.size}" if (ready := self.busy + len(self.idle)) else ""
             LOG.error("Failed to start a task process: %s%s", error, outcome, exc_info=error.__cause__)
-        if (now := SYSTEM_CLOCK.monotonic()) >= self._next_start_at:
-            self._next_start_at = now + min(_MIN_START_PAUSE_S * 2 ** min(self._failed_starts, 20), _MAX_START_PAUSE_S)
-            self._failed_starts += 1
+        pause.record_failure()
 
     def _stop_exclusive(self, failed: LoadRequest | None = None) -> None:
         """Leave the tasks that name no executor to the worker process, until `maintain` gets a process for them."""
