@@ -603,7 +603,7 @@ class Worker:
         optional = [
             LoadRequest.for_task(task, defaults, middleware, resources.lifespan_resources.shared_setup_s)
             for task in tasks
-            if task.is_exclusive and task.batch is None and task.queue in resources.pooled_queues
+            if task.is_exclusive and task.queue in resources.pooled_queues
         ]
         self._starting_pool = self._pool
         try:

@@ -44,7 +44,7 @@ from weakref import WeakValueDictionary
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import create_lazy_task
-from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
+from echomq.engine.tasks.batch import BatchItem, create_item
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.worker.attempt.outcome import AckAction, EndAttempt, ReleaseAction, describe_timeout
@@ -486,10 +486,14 @@ class Executor:
             assert job.request is not None
             job.apply(_ASSIGN_SLOT)
             job.started_at = SYSTEM_CLOCK.monotonic()
-            batch.jobs[job] = BatchItem(getattr(job.request.arguments, ITEM_PARAMETER), Context(job, self._backend))
+            batch.jobs[job] = create_item(job, job.request.arguments, self._backend)
         if not batch.jobs:
             raise EndAttempt(ReleaseAction())
         batch.seal()
+        assert batch.request is not None
+        in_process = self.preparer.uses_task_process(batch.request.definition)
+        for each in (batch, *batch.jobs):
+            each.uses_task_process = in_process
         return self._resources.resolver.batch_invokers[batch.task_name]
 
     async def _wait_for_locals(self, batch: ActiveBatch) -> None:
@@ -747,7 +751,8 @@ class Executor:
             error = batch.error if item.error is None else item.error
             if (error is not None or job.has_timed_out) and failure_has_callbacks(job, error):
                 return True
-            return item.result is not None and self._result_has_callbacks(job, invoker, item.result)
+            is_encoded = item.result is None or type(item.result) is EncodedResult
+            return not is_encoded and self._result_has_callbacks(job, invoker, item.result)
 
         def choose() -> dict[ActiveJob, AckAction]:
             return {job: self.actions.for_item(job, item, batch, invoker, action) for job, item in items.items()}
@@ -759,8 +764,6 @@ class Executor:
                     job.cpu_time = batch.cpu_time
                     if batch.failed_call is not None:
                         job.failed_call = self._failed_batches[job.job_id] = batch.failed_call
-                    if batch.state:
-                        job.state.update({**batch.state, **job.state})
                     self._exit(job, actions.get(job, action))
             self._finish(batch, action)
 
