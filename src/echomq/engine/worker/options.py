@@ -61,8 +61,8 @@ class WorkerOptions:
             keeps all but two slots for the worker's other queues. The worker must consume each queue that is named.
         max_prefetch: Maximum number of jobs to claim ahead of the free slots, up to 1,000. Jobs are only prefetched
             from a backlog, and only while they are short, which means about 20 ms on average. 0 disables prefetching.
-        process_pool_size: Maximum number of subprocesses for process tasks. None uses one per CPU that the process may
-            use, given its affinity and the CPU limit of its container.
+        process_pool_size: Maximum number of task processes, which start on demand. None allows up to `concurrency`,
+            but fewer if the jobs keep the CPUs busy or a process takes more than 512 MiB.
         max_jobs_per_child: Replace a task process after it has run this many jobs. None sets no limit.
         lease: How long a job stays reserved without a heartbeat, from 0.3 seconds to one week. If the worker is
             killed, its jobs run again after this time. Leases are renewed, so this does not limit a job's run time.

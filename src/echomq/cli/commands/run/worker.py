@@ -152,7 +152,8 @@ def worker(
         typer.Option(
             envvar="ECHOMQ_MAX_MEMORY",
             metavar="SIZE",
-            help="Replace a worker process when it and its task processes use more memory than this, such as 512M.",
+            help="Memory for a worker process and its task processes, such as 512M."
+            " Above it, task processes exit, and finally the worker process is replaced.",
         ),
     ] = None,
     max_draining: Annotated[
@@ -272,8 +273,8 @@ def worker(
         int | None,
         typer.Option(
             envvar="ECHOMQ_PROCESS_POOL_SIZE",
-            help="Maximum subprocesses for process tasks, for all worker processes together."
-            " Defaults to the CPUs that the container may use, or to the number of worker processes if that is higher.",
+            help="Maximum task processes, which start on demand. Defaults to --concurrency,"
+            " or fewer if the jobs keep the CPUs busy or a process takes more than 512 MiB.",
         ),
     ] = None,
     max_jobs_per_child: Annotated[
