@@ -371,8 +371,6 @@ class Executor:
             while (invoker is None or invoker.is_async) and self._should_yield():  # noqa: ASYNC110 - one iteration
                 await asyncio.sleep(0)
             if type(job) is ActiveBatch:
-                if not (self._resources.resolver.batch_invokers[job.task_name].is_async or job.uses_task_process):
-                    await self._take_turn(job)
                 invoker = await self._prepare_batch(job)
             else:
                 # A job that counts as preparing can hold back the next fetch (see `ProcessDemand`).
@@ -474,7 +472,14 @@ class Executor:
             )
 
     async def _prepare_batch(self, batch: ActiveBatch) -> Invoker:
-        """Drop the jobs that expired while they waited, and create the items of the others."""
+        """Choose where a batch runs, drop the jobs that expired while they waited, and create the items of the others."""
+        assert batch.request is not None
+        invoker = self._resources.resolver.batch_invokers[batch.task_name]
+        in_process = self.preparer.uses_task_process(batch.request.definition)
+        for each in (batch, *batch.jobs):
+            each.uses_task_process = in_process
+        if not (invoker.is_async or in_process):
+            await self._take_turn(batch)
         if self._failed_batches:
             await self._wait_for_locals(batch)
         if any(map(self.preparer.must_report_start, batch.jobs)):
@@ -490,11 +495,7 @@ class Executor:
         if not batch.jobs:
             raise EndAttempt(ReleaseAction())
         batch.seal()
-        assert batch.request is not None
-        in_process = self.preparer.uses_task_process(batch.request.definition)
-        for each in (batch, *batch.jobs):
-            each.uses_task_process = in_process
-        return self._resources.resolver.batch_invokers[batch.task_name]
+        return invoker
 
     async def _wait_for_locals(self, batch: ActiveBatch) -> None:
         """Let the retry of a failed batch wait briefly until the failed call's local variables have been cleared.
