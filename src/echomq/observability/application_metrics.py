@@ -65,10 +65,11 @@ class ApplicationMetrics:
 
     def read(self) -> list[Metric]:
         """Return the totals of all processes so far, or nothing if a file is corrupt."""
+        metrics: list[Metric] = []
         with self._lock, self._log_errors():
             self._archive_exited()
-            return list(MultiProcessCollector.merge(map(str, self.directory.glob("*.db"))))  # type: ignore[no-untyped-call]
-        return []
+            metrics = list(MultiProcessCollector.merge(map(str, self.directory.glob("*.db"))))  # type: ignore[no-untyped-call]
+        return metrics
 
     def archive_until(self, stopped: threading.Event) -> None:
         """Keep the directory small even if nothing reads the metrics."""
