@@ -68,7 +68,7 @@ class ApplicationMetrics:
         metrics: list[Metric] = []
         with self._lock, self._log_errors():
             self._archive_exited()
-            metrics = list(MultiProcessCollector.merge(map(str, self.directory.glob("*.db"))))  # type: ignore[no-untyped-call]
+            metrics += MultiProcessCollector.merge(map(str, self.directory.glob("*.db")))  # type: ignore[no-untyped-call]
         return metrics
 
     def archive_until(self, stopped: threading.Event) -> None:

@@ -110,7 +110,6 @@ class ChildProcess:
         watchdog: Looks after the leases and timeouts of the process's jobs. Present once the process has started.
         is_fork: Whether the process shares a preloaded application, instead of importing the application itself.
         fork_server_pid: Present once the process has started with `--preload`.
-        rotating_files: The log files that the process rotates, once it has started.
         embedded_dir: The state directory of the embedded server, once a process that uses that server has started.
         has_had_siblings: Whether the command has had another worker process at any time in this one's life.
     """
@@ -136,7 +135,6 @@ class ChildProcess:
         self._ready_at = 0.0
         self.has_reported_error = self.has_had_siblings = self._is_asked_to_stop = False
         self.fork_server_pid: int | None = None
-        self.rotating_files: list[str] = []
         self.embedded_dir: str | None = None
         self._credentials: Credentials | None = None
         self._health_reply: asyncio.Future[HealthReport] | None = None
@@ -431,7 +429,7 @@ class ChildProcess:
                     self._table, ready, lease_ms=options.lease_ms, max_attempts=options.max_attempts
                 )
                 self._ready_at, self.fork_server_pid = SYSTEM_CLOCK.monotonic(), ready.fork_server_pid
-                self.rotating_files, self.embedded_dir = ready.rotating_files, ready.embedded_dir
+                self.embedded_dir = ready.embedded_dir
                 self._advance(ProcessState.SERVING)
                 self._listener.handle_ready(self)
                 LOG.info("%s started", self)

@@ -104,8 +104,6 @@ class WorkerReady(msgspec.Struct, frozen=True, tag=True):
     has_credentials_callback: bool = False
     fork_server_pid: int | None = None
     """With `--preload`, the parent of the process's task processes."""
-    rotating_files: list[str] = []
-    """The log files that the process rotates."""
     embedded_dir: str | None = None
     """The state directory of the embedded server, if the process uses that server."""
 

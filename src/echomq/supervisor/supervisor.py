@@ -47,7 +47,6 @@ from echomq._utils.signals import (
     unblock_signals,
 )
 from echomq.engine.worker.job_table import WORK_LOCK_OFFSET, create_anonymous_file
-from echomq.engine.worker.log_delivery import warn_about_shared_files
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import SiblingTable
 from echomq.errors import EmbeddedServerError, ValidationError
@@ -500,8 +499,6 @@ class Supervisor:
         self._failed_starts.clear()
         for other in self._children:
             other.replacement_has_failed = False
-            if other.number != child.number:
-                warn_about_shared_files(file for file in child.rotating_files if file in other.rotating_files)
         for predecessor in self._draining(child.number):
             if predecessor is not child:
                 predecessor.shut_down(ShutdownPhase.DRAINING, "replaced by a new process")

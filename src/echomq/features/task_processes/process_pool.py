@@ -31,7 +31,6 @@ from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.worker.attempt.outcome import DeferAction, EndAttempt, ReleaseAction
 from echomq.engine.worker.job_table import JobTable, TableField
 from echomq.engine.worker.log import LOG
-from echomq.engine.worker.log_delivery import find_rotating_files, warn_about_shared_files
 from echomq.errors import EchoMQError, InvalidTaskError, TaskProcessExitedError, UsageError
 from echomq.features.task_processes import task_process
 from echomq.features.task_processes.fork_server import ForkClient
@@ -562,7 +561,6 @@ class ProcessPool:
             message = "Task %s runs in the worker process, one job at a time, because task processes do not register it"
             LOG.warning(message, request.task_name)
         process.loaded_tasks.add(request.task_name)
-        warn_about_shared_files(file for file in result.rotating_files if file in find_rotating_files())
         return process
 
     def _pop_idle(self) -> TaskProcess | None:

@@ -35,6 +35,7 @@ from echomq.features.task_processes.ipc import (
     SHARED_STOP_REASON,
     LoadRequest,
     ProcessMessage,
+    Request,
     RunRequest,
     RunResult,
     SharedFlag,
@@ -220,7 +221,7 @@ class TaskProcess(asyncio.Protocol):
                 return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
         return self._popen.poll() is None
 
-    def send(self, request: LoadRequest | RunRequest, receiver: Receiver) -> None:
+    def send(self, request: Request, receiver: Receiver) -> None:
         """Send a request, whose answers go to `receiver`. Raises `ValueError` if the request is too large."""
         self._run_id += 1
         self.flags[SharedFlag.HAS_READ_REQUEST] = self.flags[SharedFlag.IS_IN_STEP] = False
@@ -313,7 +314,7 @@ class TaskProcess(asyncio.Protocol):
         if self._popen.returncode is None:  # Once it is reaped, its id may belong to another process.
             kill_session(self.pid)
 
-    def _write(self, message: LoadRequest | RunRequest | UpdateReply) -> None:
+    def _write(self, message: Request | UpdateReply) -> None:
         if not self._transport.is_closing():
             self._transport.write(encode_frame(message))  # Needs no flow control, because the two sides take turns.
 

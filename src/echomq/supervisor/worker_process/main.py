@@ -53,7 +53,7 @@ from echomq.engine.worker.execution.isolation import Isolation, SupervisedComman
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.job import JobExecutor
 from echomq.engine.worker.job_table import NO_POSITION, JobTable, TableField
-from echomq.engine.worker.log_delivery import find_rotating_files, start_queueing
+from echomq.engine.worker.log_delivery import start_queueing
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import Siblings, SiblingTable
 from echomq.engine.worker.stats import rss_bytes
@@ -391,11 +391,9 @@ class _WorkerProcess:
         await self._send_credentials(options)
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
         prefixes = [keys.base for keys in consumed_keys(self._app, self._queues)]
-        log_files, address = find_rotating_files(), state_of(self._app).session.address
+        address = state_of(self._app).session.address
         embedded_dir = str(address.state_dir()) if address.url is None else None
-        self._channel.send(
-            WorkerReady(connection, prefixes, has_callback, self._fork_server_pid, log_files, embedded_dir)
-        )
+        self._channel.send(WorkerReady(connection, prefixes, has_callback, self._fork_server_pid, embedded_dir))
         await self._handed_over.wait()
 
     async def _check_scripts(self) -> None:
