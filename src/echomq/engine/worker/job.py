@@ -118,11 +118,13 @@ class Attachment:
     Attributes:
         delays_start: Whether `before_decode`, `after_decode` or `before_start` has work to do. If no attachment of a
             job sets this, the worker may skip those three methods.
+        takes_permit: Whether `before_start` may use up a permit of a rate or a quota. If so, it is called last.
         delays_ack: Whether `before_ack` has work to do. If no attachment sets this, the worker may skip that method.
         has_dependents: Whether other jobs may be waiting for the acknowledgement. If so, `AckDelay` does not delay it.
     """
 
     delays_start = False
+    takes_permit = False
     delays_ack = False
     has_dependents = False
 
@@ -269,6 +271,8 @@ class ActiveJob(AttemptState):
     """The unfinished calls that an async handler has passed to `asyncio.to_thread`. See `JobExecutor`."""
     is_suspect: bool = False
     """Whether the job runs alone, because it may have crashed a worker."""
+    admit: "Callable[[ActiveJob], Awaitable[None]] | None" = None
+    """Set until the attachments have admitted the job, if that has to wait until the job has a process."""
     take_from_limit: Callable[[int], int] | None = None
     """Counts jobs toward the worker's `max_jobs`. Set if this job only counts after its attachments admit it."""
     batch: "ActiveBatch | None" = None

@@ -79,7 +79,8 @@ class LimitedAttempt(Attachment):
     delays_start = has_dependents = True
 
     def __init__(self, checker: LimitChecker, request: TaskRequest, limiters: JobLimiters | None) -> None:
-        self.limiters = limiters
+        self.limiters, limit = limiters, request.definition.limit
+        self.takes_permit = bool((limiters and limiters.operator) or (limit and (limit.rate or limit.quotas)))
         self._checker = checker
         self._request = request
         self._declared_cost: int | ValidationError

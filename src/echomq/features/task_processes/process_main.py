@@ -97,46 +97,49 @@ def main(
     keep_sessions_open()  # A task that uses `with app:` must not close the app for the next task.
     with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks(), guard_streams():
         sock.settimeout(None)  # The application may have set a default.
-        channel = WorkerChannel(sock, flags)
-        # When a task waits for another job's result, ask the worker whether that wait is a deadlock.
-        DEADLOCK_CHECK.set(channel)
-        tasks = TaskCache(ModuleLoader(main_file, main_package, app_target))
-        # The usual size of the process, against which `_trim_if_grown` measures growth.
-        normal_bytes = 0
-        folder = _WorkingDirectory()
-        while (request := channel.receive_request()) is not None:
-            if isinstance(request, HookRequest):
-                assert tasks.kept is not None
-                has_freed_locals = tasks.kept.run(request)
-                folder.restore()
-                normal_bytes = _trim_if_grown(normal_bytes) if has_freed_locals else normal_bytes
-                if request.calls:
-                    channel.send_result(RunResult(request.run_id))
-                continue
-            cpu_before = _read_cpu_time()
-            result = _load(request, tasks) if isinstance(request, LoadRequest) else run_attempt(request, channel, tasks)
-            if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
-                os._exit(0)
-            # A task may change the working directory, and even delete it. An import or a lifespan changes it for good.
-            if isinstance(request, LoadRequest):
-                folder.remember()
-            else:
-                folder.restore()
-            result.cpu_time = cpu_time = _read_cpu_time() - cpu_before
-            if isinstance(request, LoadRequest):
-                normal_bytes = allocated_bytes()
-            elif cpu_time >= _MIN_GROWTH_CPU_S:
-                normal_bytes = _trim_if_grown(normal_bytes)
-            try:
-                channel.send_result(result)
-            except ValueError as error:
-                too_large = InvalidResultError(request.task_name, f"returned a result that is too large: {error}")
-                failure, info = BuryAction(str(too_large)), capture_error(too_large)
-                result = RunResult(request.run_id, failure=failure, error=info, cpu_time=cpu_time, kept=result.kept)
-                channel.send_result(result)
-            # Free the payload and the result now, because the wait for the next job may be long.
-            del request, result
-        tasks.close()
+        serve(WorkerChannel(sock, flags), TaskCache(ModuleLoader(main_file, main_package, app_target)))
+
+
+def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
+    """Answer requests until the worker closes the socket."""
+    # When a task waits for another job's result, ask the worker whether that wait is a deadlock.
+    DEADLOCK_CHECK.set(channel)
+    # The usual size of the process, against which `_trim_if_grown` measures growth.
+    normal_bytes = 0
+    folder = _WorkingDirectory()
+    while (request := channel.receive_request()) is not None:
+        if isinstance(request, HookRequest):
+            assert tasks.kept is not None
+            has_freed_locals = tasks.kept.run(request)
+            folder.restore()
+            normal_bytes = _trim_if_grown(normal_bytes) if has_freed_locals else normal_bytes
+            if request.calls:
+                channel.send_result(RunResult(request.run_id))
+            continue
+        cpu_before = _read_cpu_time()
+        result = _load(request, tasks) if isinstance(request, LoadRequest) else run_attempt(request, channel, tasks)
+        if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
+            os._exit(0)
+        # A task may change the working directory, and even delete it. An import or a lifespan changes it for good.
+        if isinstance(request, LoadRequest):
+            folder.remember()
+        else:
+            folder.restore()
+        result.cpu_time = cpu_time = _read_cpu_time() - cpu_before
+        if isinstance(request, LoadRequest):
+            normal_bytes = allocated_bytes()
+        elif cpu_time >= _MIN_GROWTH_CPU_S:
+            normal_bytes = _trim_if_grown(normal_bytes)
+        try:
+            channel.send_result(result)
+        except ValueError as error:
+            too_large = InvalidResultError(request.task_name, f"returned a result that is too large: {error}")
+            failure, info = BuryAction(str(too_large)), capture_error(too_large)
+            result = RunResult(request.run_id, failure=failure, error=info, cpu_time=cpu_time, kept=result.kept)
+            channel.send_result(result)
+        # Free the payload and the result now, because the wait for the next job may be long.
+        del request, result
+    tasks.close()
 
 
 class _WorkingDirectory:

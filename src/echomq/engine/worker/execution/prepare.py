@@ -182,15 +182,28 @@ class JobPreparer:
                 job, "read the server clock", self._server_clock.anow_ms
             )
             self._set_deadline(job, expires_at_ms - now_ms, info)
+        is_suspect = info is not None and self._is_suspect(job, info)
+        admit = partial(self._admit, may_have_run=_may_have_run(job, info))
+        # A `def` job may still have to wait for a process. Jobs that got their permits one by one would then start
+        # together, and a job that is released would have wasted its permit.
+        may_wait = not (invoker.is_async or is_suspect or job.request is None or job.request.definition.batch)
+        if may_wait and any(attachment.takes_permit for attachment in job.attachments):
+            job.admit = admit
+        else:
+            await admit(job)
+        self._route(job)
+        if info is not None and is_suspect:
+            await self._isolate(job, info)
+        return invoker
+
+    @staticmethod
+    async def _admit(job: ActiveJob, *, may_have_run: bool) -> None:
+        job.admit = None
         for attachment in job.attachments:
-            await attachment.before_start(job, may_have_run=_may_have_run(job, info))
+            await attachment.before_start(job, may_have_run=may_have_run)
         # The worker's `max_jobs` has not counted this job yet, because an attachment could have refused it.
         if job.take_from_limit is not None and not job.take_from_limit(1):
             raise EndAttempt(ReleaseAction())
-        self._route(job)
-        if info is not None and self._is_suspect(job, info):
-            await self._isolate(job, info)
-        return invoker
 
     def uses_task_process(self, task: TaskDefinition) -> bool:
         """Return whether a job of `task` that starts now runs in a task process, and not in the worker process."""
@@ -226,7 +239,7 @@ class JobPreparer:
 
     def must_report_start(self, job: ActiveJob) -> bool:
         """Return whether the server has to know of the start before the handler of a prepared job is called."""
-        return self._is_late(job) or self._must_mark_started(job)
+        return job.admit is not None or self._is_late(job) or self._must_mark_started(job)
 
     def _is_late(self, job: ActiveJob) -> bool:
         """Return whether the job has waited so long since its claim that the rate limits must be checked again."""
@@ -241,6 +254,10 @@ class JobPreparer:
         Raises:
             EndAttempt: The worker no longer holds one of the jobs, or the job has expired.
         """
+        if job.admit is not None:
+            if job.start_deadline is not None:
+                job.start_deadline.check()
+            await job.admit(job)
         if self._is_late(job):
             wait_ms = await retry_request(
                 job,
