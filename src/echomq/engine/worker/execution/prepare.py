@@ -211,12 +211,7 @@ class JobPreparer:
             return False
         if not task.is_exclusive:
             return task.kind is TaskKind.PROCESS
-        return (
-            self._is_pooled
-            and processes.pool.can_run_exclusive
-            and task.name not in processes.pool.missing_tasks
-            and task.batch is None
-        )
+        return self._is_pooled and processes.pool.can_run_exclusive and task.name not in processes.pool.missing_tasks
 
     def _route(self, job: ActiveJob) -> None:
         job.uses_task_process = job.request is not None and self.uses_task_process(job.request.definition)
