@@ -472,7 +472,7 @@ class Executor:
             )
 
     async def _prepare_batch(self, batch: ActiveBatch) -> Invoker:
-        """Choose where a batch runs, drop the jobs that expired while they waited, and create the items of the others."""
+        """Choose where a batch runs. Drop the jobs that have expired, and create the items of the others."""
         assert batch.request is not None
         invoker = self._resources.resolver.batch_invokers[batch.task_name]
         in_process = self.preparer.uses_task_process(batch.request.definition)
