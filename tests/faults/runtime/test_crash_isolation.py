@@ -12,9 +12,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import psutil
 import pytest
 
 from echomq import JobFailedError, JobHandle
+from echomq.app import state_of
+from echomq.protocol.ack.calls import release
 from echomq.protocol.queries.records import StoredJob
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
 from tests.support.servers import RealServer
@@ -201,6 +204,13 @@ class TestTaskProcess:
             await worker.wait_for_job_log("has to run alone", too_large.job_id)
         assert starts(worker)[too_large.job_id] == 3
 
+    async def test_crash_of_a_batch_costs_its_other_jobs_nothing(self, server: RealServer, tasks: ModuleType) -> None:
+        poison, *healthy = await tasks.crash_in_batch.aenqueue_many([("segfault",), ("",), ("",)])
+        async with run_worker(server) as worker:
+            assert "SIGSEGV" in (await failure_of(poison)).error
+            await wait_for_counts(tasks.app.ajobs("default"), completed=2, dead=1)
+        assert [starts(worker)[job.job_id] for job in healthy] == [2, 2]
+
 
 class TestSuspect:
     @pytest.mark.parametrize(
@@ -256,6 +266,24 @@ class TestSuspect:
             await worker.exit_code()
         await make_suspect(tasks, job)  # Otherwise the first of these would reach the crash limit.
         await wait_for_counts(tasks.app.ajobs("default"), pending=1, dead=0)
+
+    async def test_has_the_memory_of_the_idle_task_processes(
+        self, server: RealServer, tasks: ModuleType, hold: Path, tmp_path: Path
+    ) -> None:
+        suspect = await tasks.wait.aenqueue(str(hold))
+        await make_suspect(tasks, suspect)
+        jobs = tasks.app.ajobs("default")
+        claimed = await jobs.consumer.claim(lease_ms=60_000)
+        (gate := tmp_path / "gate").touch()
+        others = await tasks.wait.aenqueue_many([(str(gate),)] * 3)
+        async with run_worker(server) as worker:
+            await worker.wait_for_output("waiting in", times=3)
+            pids = {pid_in(line) for line in worker.out if line.startswith("waiting in")}
+            gate.unlink()
+            await wait_for_counts(jobs, completed=len(others))
+            await state_of(tasks.app).session.aio.run(release(jobs.keys, suspect.job_id, claimed.token))
+            running = pid_in(await worker.wait_for_output("waiting in", times=4))
+            assert set(filter(psutil.pid_exists, pids)) == {running}
 
     async def test_runs_although_it_is_the_last_job_of_its_process(self, server: RealServer, tasks: ModuleType) -> None:
         job = await tasks.wait.aenqueue("/nonexistent")

@@ -54,12 +54,14 @@ class Tenants:
             for number in range(STEPS):
                 ctx.wait_for(f"child-{number}", self.step.node())
 
-        self.occupy = app.task(name="occupy", queue=queue)(occupy)
-        self.step = app.task(name="step", queue=queue)(step)
-        self.parent = app.task(name="parent", queue=queue)(parent)
+        self.occupy = app.task(name="occupy", queue=queue, executor="thread")(occupy)
+        self.step = app.task(name="step", queue=queue, executor="thread")(step)
+        self.parent = app.task(name="parent", queue=queue, executor="thread")(parent)
         self.limited = {
-            "ordered": app.task(name="ordered", queue=queue, limit=Limit(ordered=True, key="kind"))(step),
-            "key": app.task(name="key", queue=queue, limit=Limit(concurrency=1, key="kind"))(step),
+            "ordered": app.task(name="ordered", queue=queue, executor="thread", limit=Limit(ordered=True, key="kind"))(
+                step
+            ),
+            "key": app.task(name="key", queue=queue, executor="thread", limit=Limit(concurrency=1, key="kind"))(step),
         }
 
     async def enqueue(self, kind: str) -> None:

@@ -48,6 +48,9 @@ class TaskProcesses(Protocol):
     missing_tasks: set[str]
     """The names of such tasks that only the worker process has."""
 
+    async def shrink(self) -> None:
+        """Give up all idle processes but one."""
+
     def fetch_limit(self, unidentified: int, *, only_processes: bool) -> int:
         """Return how many jobs to claim. `unidentified` counts the claimed jobs that may yet need a process."""
 

@@ -568,6 +568,8 @@ class JobPreparer:
             delay_ms = max(_SUSPECT_BACKOFF.delay_ms(claims, self._rng), self._isolation.rest_ms)
             raise EndAttempt(DeferAction(delay_ms, cause=DeferCause(DeferReason.CRASH_SUSPECT)))
         job.is_suspect = True
+        if self._features.processes is not None:  # The job must not be killed for the memory of idle task processes.
+            await self._features.processes.pool.shrink()
 
 
 class _CoalescedRequest(ABC, Generic[T]):
