@@ -18,7 +18,7 @@ BACKEND = "echomq.contrib.django.backend.EchoMQBackend"
 TASKS = {
     "default": {"BACKEND": BACKEND, "QUEUES": ["default", "mail"], "OPTIONS": {"max_attempts": 2, "backoff": 0.01}},
     "heavy": {"BACKEND": BACKEND, "OPTIONS": {"executor": "process"}},
-    "once": {"BACKEND": BACKEND, "OPTIONS": {"max_attempts": 1}},
+    "once": {"BACKEND": BACKEND, "OPTIONS": {"max_attempts": 1, "executor": "thread"}},
     "immediate": {"BACKEND": f"django{'_' if django.VERSION < (6,) else '.'}tasks.backends.immediate.ImmediateBackend"},
 }
 globals().update(json.loads(os.environ.get("OVERRIDES", "{}")))

@@ -74,7 +74,7 @@ class WorkerTests(unittest.TestCase):
     def test_using_applies_the_options_of_the_backend(self):
         failed = finished(standard.divide.using(backend="once").enqueue(1, 0))
         assert (failed.attempts, failed.backend) == (1, "once")
-        in_thread = finished(standard.process_id.using(backend="default").enqueue())
+        in_thread = finished(standard.process_id.using(backend="once").enqueue())
         assert str(in_thread.return_value) == in_thread.worker_ids[0].rpartition(":")[2]
         assert finished(standard.elsewhere.using(backend="heavy").enqueue()).return_value == "ran"
 
