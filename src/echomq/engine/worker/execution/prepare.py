@@ -75,6 +75,7 @@ from echomq.serialization.history import add_lost_attempts
 T = TypeVar("T")
 
 _RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.
+_PROCESS: Final = TaskKind.PROCESS
 _RETRY_DELAY_S: Final = 0.2
 _CORRUPTION_LOGS: Final = defaultdict[str, LogThrottle](partial(LogThrottle, initial=10, maximum=600))
 """Limits each queue's messages about jobs that wait for a corrupt key's repair. The intervals are in seconds."""
@@ -138,7 +139,8 @@ class JobPreparer:
         invoker = self._decode_on_loop(job, None)
         if job.request is None:
             return invoker
-        self._route(job)
+        if (task := job.request.definition).is_exclusive or task.kind is _PROCESS:  # Saves a call for other jobs.
+            job.uses_task_process = self.uses_task_process(task)
         envelope = job.request.envelope
         # The first two cases need a request (see `_load_tick`). Decoding may also have added an attachment for a limit.
         if envelope.scheduled or envelope.expires_in_ms is not None or (job.attachments and _delays_start(job)):
@@ -191,7 +193,7 @@ class JobPreparer:
             job.admit = admit
         else:
             await admit(job)
-        self._route(job)
+        job.uses_task_process = job.request is not None and self.uses_task_process(job.request.definition)
         if info is not None and is_suspect:
             await self._isolate(job, info)
         return invoker
@@ -212,9 +214,6 @@ class JobPreparer:
         if not task.is_exclusive:
             return task.kind is TaskKind.PROCESS
         return self._is_pooled and processes.pool.can_run_exclusive and task.name not in processes.pool.missing_tasks
-
-    def _route(self, job: ActiveJob) -> None:
-        job.uses_task_process = job.request is not None and self.uses_task_process(job.request.definition)
 
     def _set_deadline(self, job: ActiveJob, remaining_ms: int, info: AttemptInfo | None) -> None:
         """Set the time by which the job must start, and raise `EndAttempt` if that time has passed.
