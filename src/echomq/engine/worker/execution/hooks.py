@@ -25,6 +25,7 @@ from echomq.engine.tasks.context import Context, ContextBackend
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
 from echomq.engine.worker import sentry
 from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, RetryAction
+from echomq.engine.worker.execution.ambient import copy_decimal_context, new_flask_context
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, Attachment, has_only_expired
 from echomq.engine.worker.log import LOG
@@ -166,7 +167,7 @@ class OutcomeHooks:
         def call_each() -> None:
             for call in calls:
                 sentry.enter_scope(None)  # Each call is for another job.
-                _call_all([call])
+                call_hooks([call], (), [])
 
         await asyncio.shield(self._start(self._runner.run(None, call_each)))
 
@@ -238,7 +239,9 @@ async def await_hooks(
     failures: _Failures = []
     for hook in filter(inspect.iscoroutinefunction, hooks):
         try:
-            await hook(*args)
+            copy_decimal_context()
+            with new_flask_context():
+                await hook(*args)
         except raises:
             raise
         except BaseException as error:
@@ -250,7 +253,14 @@ def call_hooks(hooks: Sequence[_Hook], args: Sequence[object], failures: _Failur
     """Log what `await_hooks` has returned, which calls each exception's `__str__`. Then run the sync hooks."""
     while failures:
         _log_hook_error(*failures.pop(0))
-    _call_all([hook for hook in hooks if not inspect.iscoroutinefunction(hook)], *args)
+    for hook in hooks:
+        if not inspect.iscoroutinefunction(hook):
+            try:
+                copy_decimal_context()
+                with new_flask_context():
+                    hook(*args)
+            except BaseException as error:
+                _log_hook_error(hook, error)
 
 
 def _decode_result(job: ActiveJob, result: EncodedResult) -> object:
