@@ -13,6 +13,7 @@ from typing import Any
 
 import psutil
 
+from echomq.features.task_processes.ipc import PROCESS_MARKER
 from echomq.protocol.ids import JobId
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess, environ_without_settings
@@ -25,8 +26,10 @@ __all__ = [
     "children_of",
     "parse_report",
     "pid_in",
+    "start_default_worker",
     "start_signalled_worker",
     "start_worker",
+    "task_processes_of",
 ]
 
 ROOT = Path(__file__).parents[3]
@@ -76,8 +79,8 @@ async def start_worker(
 ) -> AsyncIterator[WorkerCommand]:
     """Start `echomq worker`, optionally under a `wrapper` command. Kills it and its children on exit.
 
-    Most tests follow one worker process, and whether a busy one gets a sibling depends on the machine's load. So the
-    number is fixed, unless a test passes `--processes` or an empty `ECHOMQ_PROCESSES`.
+    All jobs but those with `executor="process"` run in one worker process, which the test can follow. For the
+    command's own defaults, use `start_default_worker`.
     """
     inherited = {**environ_without_settings(), "ECHOMQ_PROCESSES": "1"}
     process = await asyncio.create_subprocess_exec(
@@ -106,6 +109,13 @@ async def start_worker(
         await worker.exit_code()
 
 
+def start_default_worker(
+    url: str, *arguments: str, **options: Any
+) -> contextlib.AbstractAsyncContextManager[WorkerCommand]:
+    """Like `start_worker`, but with a pool of task processes that runs the `def` tasks."""
+    return start_worker(url, *arguments, **{"ECHOMQ_PROCESSES": "", "ECHOMQ_PROCESS_POOL_SIZE": "", **options})
+
+
 def start_signalled_worker(
     server: RealServer, *arguments: str, wrapper: tuple[str, ...] = ()
 ) -> contextlib.AbstractAsyncContextManager[WorkerCommand]:
@@ -125,6 +135,16 @@ def children_of(pid: int) -> list[int]:
             return [child.pid for child in psutil.Process(pid).children()]
         return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
     return []
+
+
+def task_processes_of(pid: int) -> list[int]:
+    """Return the pids of the task processes below a command or a worker process that does not use `--preload`."""
+    found = []
+    for process in psutil.Process(pid).children(recursive=True):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if PROCESS_MARKER in (process.name(), *process.cmdline()):
+                found.append(process.pid)
+    return found
 
 
 def parse_report(line: str) -> dict[str, Any]:
