@@ -89,6 +89,23 @@ async def test_setup_that_only_works_once_keeps_the_jobs_in_the_worker_process(
         assert (peak(worker), count_warnings(worker)) == (1, 1)
 
 
+async def test_jobs_move_to_the_worker_process_and_back(server: RealServer, unsafe: ModuleType, tmp_path: Path) -> None:
+    async def runs_elsewhere() -> bool:
+        return await results_of([await unsafe.wait.aenqueue(OPEN)]) != [fallback]
+
+    outage = tmp_path / "outage"
+    async with start(server, OUTAGE=str(outage)) as worker:
+        await worker.wait_for_log(") started")
+        await asyncio.to_thread(outage.touch)
+        await unsafe.crash.aenqueue()
+        await worker.wait_for_output("crashing")
+        (fallback,) = set(await results_of(await unsafe.wait.aenqueue_many([(OPEN,)] * 10)))
+        await worker.wait_for_log(f"(pid {fallback}) started")
+        await asyncio.to_thread(outage.unlink)
+        await eventually(runs_elsewhere)
+        assert (peak(worker), count_warnings(worker)) == (1, 1)
+
+
 async def test_model_is_loaded_once_and_admits_its_concurrency(
     server: RealServer, unsafe: ModuleType, gate: Path
 ) -> None:

@@ -11,6 +11,9 @@ from io import BytesIO
 from pathlib import Path
 
 from echomq import EchoMQ
+from echomq.features.task_processes import process_pool
+
+vars(process_pool)["_MIN_START_PAUSE_S"] = vars(process_pool)["_MAX_START_PAUSE_S"] = 0.5
 
 app = EchoMQ()
 
@@ -31,6 +34,8 @@ if os.environ.get("LISTENS") == "import":
 
 @app.lifespan
 def serve() -> Iterator[None]:
+    if "OUTAGE" in os.environ and Path(os.environ["OUTAGE"]).exists():
+        raise ConnectionRefusedError("The database is down")
     if os.environ.get("LISTENS") == "lifespan":
         with listen():
             yield
@@ -89,6 +94,12 @@ def use_alarm() -> str:
 def backtrack() -> None:
     emit("matching")
     re.match(r"(a+)+$", "a" * 80 + "b")
+
+
+@app.task(max_attempts=1)
+def crash() -> None:
+    emit("crashing")
+    os._exit(1)
 
 
 def _wait(gate: str) -> int:
