@@ -113,5 +113,5 @@ def test_replacement_for_celery_gives_each_job_a_process_and_ends_a_blocking_cal
     assert run("celery", "print(count_processes(2), *time_out(export, 1))") == ["2 failed 1"]
 
 
-def test_default_worker_overlaps_jobs_and_cannot_interrupt_a_wait_for_a_program(run: Run) -> None:
-    assert run("default", "count_processes(10)\nprint(*time_out(export, 1, max_attempts=1))") == ["running 1"]
+def test_default_worker_gives_ten_jobs_a_process_each_and_ends_a_blocking_call(run: Run) -> None:
+    assert run("default", "print(count_processes(10), *time_out(export, 1, max_attempts=1))") == ["10 failed 1"]

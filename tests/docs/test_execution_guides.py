@@ -38,6 +38,10 @@ def decode(text):
 app.register_type(Fraction, encode=str, decode=decode)
 
 @app.task
+def by_default(value):
+    return value
+
+@app.task(executor="thread")
 def in_thread(value):
     return value
 
@@ -69,7 +73,7 @@ async def call():
     async with app:
         await (await in_thread.aenqueue(Fraction(1, 2))).aresult(50)
 
-for task in (in_thread, on_loop, in_process):
+for task in (in_thread, on_loop, in_process, by_default):
     show(task.enqueue(Fraction(1, 2)).result(50))
 show(with_step.enqueue().result(50))
 show(asyncio.run(call()))
@@ -85,6 +89,7 @@ def test_decode_runs_where_the_serialization_page_says(tmp_path: Path, monkeypat
             "caller thread thread caller",
             "caller thread thread caller",
             "caller thread main main caller",  # A task process runs its job in its main thread.
+            "caller thread main main caller",
             "loop loop",
             "loop thread thread loop",
         ]

@@ -249,7 +249,7 @@ ROWS = [
     Row("huey", "order", "1 at a time in order"),
     Row("huey", "failure", "start Exception", "start Exception kept", (KEPT,)),
     Row("huey", "timeout", "start end", "start BaseException kept", (HUEY_TIMEOUT,)),
-    Row("huey", "blocked", "start end", "start kept", (HUEY_TIMEOUT,)),
+    Row("huey", "blocked", "start end", "start BaseException kept", (HUEY_TIMEOUT,)),
     Row("huey", "sigterm", "start", "start end", ("Huey drops its running job at SIGTERM",)),
     Row("huey", "sigint", "start end"),
     Row("huey", "kill", "start", "start kept", (KEPT,)),
@@ -373,7 +373,7 @@ class Hooks(Middleware):
 app = EchoMQ()
 app.add_middleware(Hooks())
 
-@app.task(max_attempts=2, executor=os.environ["EXECUTOR"])
+@app.task(max_attempts=2, executor=os.environ["EXECUTOR"] or None)
 def divide(number: int) -> None:
     place("task")
     1 / number
@@ -402,6 +402,14 @@ def send(_):
             },
         ),
         (
+            "",
+            {
+                "task's thread": {"around", "on_process_start"},
+                "other thread": {"on_success", "on_retry", "on_failure"},
+                "other process": {"on_process_start"},
+            },
+        ),
+        (
             "thread",
             {"task's thread": {"around"}, "other thread": {"on_process_start", "on_success", "on_retry", "on_failure"}},
         ),
@@ -415,7 +423,7 @@ def send(_):
     ],
 )
 def test_hooks_run_where_the_guide_says(tmp_path: Path, executor: str, expected: dict[str, set[str]]) -> None:
-    tasks, command = HOOKS, "echomq worker tasks:app -c 1 --processes 1"
+    tasks, command = HOOKS, "echomq worker tasks:app -c 1"
     if executor == "celery":
         tasks, command = OLD_QUEUES["celery"] + SIGNALS, "celery -A tasks worker -c 1"
     with ExitStack() as stack:

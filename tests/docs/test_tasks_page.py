@@ -56,7 +56,7 @@ def test_defaults_match_the_code() -> None:
         "result_ttl": (task.result_ttl_ms or 0) // 1000,
         "expires_in": task.expires_in_ms,
         "history": task.history,
-        "executor": task.kind.value,
+        "executor": None if task.is_exclusive else task.kind.value,
         "cancel_timeout": task.cancel_timeout_ms,
         "interruptible": task.is_interruptible,
         "on_commit": task.on_commit,
