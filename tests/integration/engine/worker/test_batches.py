@@ -364,7 +364,8 @@ async def test_forced_shutdown_releases_running_and_open_batches(app: EchoMQ, qu
         await asyncio.sleep(NEVER)
 
     function: Any = hang_async if is_async else hang
-    task = app.batch_task(queue=queue, max_size=3, max_wait=NEVER, retry_on=())(function)
+    options: dict[str, Any] = {} if is_async else {"executor": "thread"}  # A batch fills while another one runs.
+    task = app.batch_task(queue=queue, max_size=3, max_wait=NEVER, retry_on=(), **options)(function)
     jobs = await task.aenqueue_many([(0,)] * 5)
     worker = Worker(app, options=fast_options(shutdown_timeout=0, cancel_timeout=0.05))
     try:

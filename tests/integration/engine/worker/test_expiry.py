@@ -9,9 +9,9 @@ from echomq import BatchItem, EchoMQ
 from echomq.engine.session.server_clock import ServerClock
 from echomq.engine.worker.attempt.expiry import StartDeadline
 from echomq.engine.worker.execution.executor import Executor
+from echomq.engine.worker.fetch.process_demand import ProcessDemand
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import JobFailedError
-from echomq.features.task_processes.process_pool import ProcessPool
 from echomq.protocol import Failed
 from echomq.protocol.ids import JobId
 from echomq.worker import Worker
@@ -52,7 +52,7 @@ async def test_released_job_expires_whether_or_not_it_had_started(
 ) -> None:
     samples.register_tasks(app)
     monkeypatch.setattr(ServerClock, "cached_ms", lambda _: 1)
-    monkeypatch.setattr(ProcessPool, "fetch_limit", lambda *_, **__: 10)  # Claim all four jobs at once.
+    monkeypatch.setattr(ProcessDemand, "limit", lambda _: 10)  # Claim all four jobs at once.
     started = await enqueue_expiring(app, queue, "async_task", 3_600_000, mode="first-waits")
     await enqueue_expiring(app, queue, "cpu_task", 3_600_000, mode="wait")
     waiting_for_process = await enqueue_expiring(app, queue, "cpu_task", 3_600_000, mode="quick")

@@ -196,7 +196,7 @@ async def test_timeouts_do_not_deadlock_loguru(
     caplog.set_level(logging.CRITICAL, "echomq")
     sink = logger.add(lambda _: time.sleep(0.001), level="TRACE")  # The default handler ignores that level.
 
-    @app.task(queue=queue, timeout=0.05, hard_timeout=3600, max_attempts=1)
+    @app.task(queue=queue, timeout=0.05, hard_timeout=3600, max_attempts=1, executor="thread")
     def chatter() -> None:
         while True:
             logger.trace("still working")
@@ -236,7 +236,7 @@ async def test_stops_at_random_moments_harm_nothing_else(  # noqa: C901 - the ta
         if not (job := child.enqueue()).is_new or job.status().job_id != job.job_id:
             problems.append("a reply was that of another request")
 
-    @app.task(queue=queue, interruptible=True)
+    @app.task(queue=queue, interruptible=True, executor="thread")
     def work(ctx: Context, own_seed: float, is_endless: bool) -> str:
         choices = random.Random(own_seed)
         actions: list[Callable[[], object]] = [

@@ -22,9 +22,9 @@ def reply() -> str:
 @pytest.mark.parametrize("strict", [False, True])
 async def test_chat_job_starts_beside_a_bulk_backlog(app: EchoMQ, queue: str, strict: bool) -> None:
     gate = threading.Event()
-    chat = app.task(name="chat", queue=f"{queue}-chat")(reply)
+    chat = app.task(name="chat", queue=f"{queue}-chat", executor="thread")(reply)
 
-    @app.task(name="bulk", queue=queue)
+    @app.task(name="bulk", queue=queue, executor="thread")
     def bulk() -> None:
         gate.wait(2 * WAIT_TIMEOUT_S)
 
@@ -137,9 +137,9 @@ class TestLifespanConcurrency:
         gate, search_queue, mail_queue = threading.Event(), f"{queue}-search", f"{queue}-mail"
         app.lifespan(load_tokenizer, queues=[queue, search_queue], concurrency=1)
         search = app.task(name="search", queue=search_queue)(reply)
-        mail = app.task(name="mail", queue=mail_queue)(reply)
+        mail = app.task(name="mail", queue=mail_queue, executor="thread")(reply)
 
-        @app.task(name="bulk", queue=queue, timeout=0.01, hard_timeout=0.02, max_attempts=1)
+        @app.task(name="bulk", queue=queue, timeout=0.01, hard_timeout=0.02, max_attempts=1, executor="thread")
         def bulk() -> None:
             gate.wait(2 * WAIT_TIMEOUT_S)  # It has timed out, but is still inside the model.
 

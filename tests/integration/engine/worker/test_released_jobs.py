@@ -53,7 +53,8 @@ class Calls:
 
         self._queues.add(queue)
         if not options:
-            return self._app.task(name=name, queue=queue)(single)
+            return self._app.task(name=name, queue=queue, executor="thread")(single)
+        options = options if is_async else {**options, "executor": "thread"}
         define: Callable[[Any], Task[..., Any]] = self._app.batch_task(name=name, queue=queue, **options)
         return define(async_batch if is_async else batch)
 

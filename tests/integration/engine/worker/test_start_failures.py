@@ -110,7 +110,7 @@ async def test_jobs_wait_out_thread_limit_without_using_attempt(
                 raise RuntimeError("can't start new thread")
         real_start(thread)
 
-    @app.task(max_attempts=1, result_ttl=600)
+    @app.task(max_attempts=1, result_ttl=600, executor="thread")
     def block(number: int) -> None:
         runs[number] += 1
         limit_lifted.wait(60)

@@ -11,6 +11,7 @@ from echomq import BatchItem, Context, EchoMQ, Fail, JobHandle, JobState, Snooze
 from echomq.engine.worker.shutdown import ShutdownPhase
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, until
 
+IN_THREADS: dict[str, Any] = {"executor": "thread"}  # The jobs wait for the shutdown together.
 waiting: list[object] = []
 
 
@@ -55,14 +56,14 @@ async def test_job_runs_again_without_using_an_attempt(
         return await asyncio.to_thread(in_thread, ctx, fails=fails)
 
     function: Callable[..., Any] = on_loop if is_async else in_thread
-    task: Any = app.task(name="rows", queue=queue)(function)
+    task: Any = app.task(name="rows", queue=queue, **({} if is_async else IN_THREADS))(function)
     jobs = [await task.aenqueue(fails=fails) for fails in (False, True)]
     await stop_worker(app, queue, 2, phase)
     assert [await finish(app, queue, job) for job in jobs] == [(2, 0), (2, 0)]
 
 
 async def test_single_attempt_is_dead_unless_the_task_decides(app: EchoMQ, queue: str) -> None:
-    @app.task(queue=queue, max_attempts=1)
+    @app.task(queue=queue, max_attempts=1, executor="thread")
     def rows(ctx: Context, ending: str) -> None:
         wait_for_stopping(ctx)
         if ending != "return":
