@@ -6,6 +6,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from math import inf
 from typing import Any, cast
 
@@ -120,6 +121,7 @@ class Release:
         plan = behavior.history.plan
         keys = keys or ["none", *plan.keys[:2]][-1]
         self.declared = declared
+        self.copy = partial(Release, behavior, declared, limits, keys)
         self.app = EchoMQ(
             "unix:///simulated",
             queue=MAIN,
@@ -204,6 +206,7 @@ class Behavior:
         self.copies = Copies(history)
         self._calls = self.copies.calls
         self._finished_runs = Counter[tuple[str, int]]()
+        self.task_processes: dict[Thread, int] = {}
         self._in_threads: dict[Thread, list[Run]] = {}
         kernel.on_interrupt = self._record_interrupt
 
@@ -277,6 +280,13 @@ class Behavior:
         self.history.add(run)
         await consumer.complete(claimed.job_id, claimed.token, result=b"%d" % run.serial, result_ttl_ms=600_000)
 
+    def record_kill(self, thread: Thread) -> None:
+        """End the runs of a task process that its worker has killed."""
+        for run in self._in_threads.pop(thread, []):
+            run.end, run.outcome = self.kernel.now, "interrupted"
+            run.interrupted_at = min(run.interrupted_at, run.end)
+        self._on_end()
+
     def _create_emitter(self, ctx: Context, run: Run) -> Emitter:
         return Emitter(ctx, run, self.history, self.kernel, is_enabled=self._calls[run.number].emits)
 
@@ -296,6 +306,7 @@ class Behavior:
             retries=ctx.retries,
             headers={name: value for name, value in ctx.headers.items() if name != RERUN_STEPS_HEADER},
             declared=declared,
+            task_process=self.task_processes.get(current_thread(), 0),
         )
         self._on_run(run)
         return self.history.add(run)

@@ -193,7 +193,7 @@ _ROUTE_OPTIONS = {
 
 def generate(seed: int, *, only_programs: bool = False) -> Plan:
     if seed % 10 == 3 and not only_programs:
-        return plan_failovers(seed)
+        return _choose_executors(plan_failovers(seed), seed)
     if only_programs or seed % 8 == 0:
         plan = _plan_programs(seed)
     elif seed % 20 == 7:
@@ -221,6 +221,18 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     _repeat_rate_limits(plan, Random(f"rate limits {seed}"))
     _erase_completed_jobs(plan, Random(f"completed {seed}"))
     _kill_during_shutdowns(plan, Random(f"kills {seed}"))
+    return _choose_executors(plan, seed)
+
+
+def _choose_executors(plan: Plan, seed: int) -> Plan:
+    """Have some `def` tasks name threads, chosen separately for each release, and give some workers task processes."""
+    random = Random(f"executors {seed}")
+    # The shares of worker time that a plan of contention expects need every slot to be usable.
+    in_threads = 1 if seed % 10 == 5 else random.choice((0, 0.5, 1))
+    plan.task_processes = in_threads < 1 and random.random() < 0.6
+    for options in (*plan.tasks.values(), *(event.options for event in plan.events)):
+        if SYNC in options and random.random() < in_threads:
+            options["executor"] = "thread"
     return plan
 
 

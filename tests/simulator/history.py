@@ -40,6 +40,7 @@ class Run(Record, kw_only=True):
         batch: The serials of all runs in the same call of a batch task.
         interrupted_at: When the task was cancelled.
         is_undoing: Whether it replays a program only to run its undos.
+        task_process: The pid of its task process, or 0 if it ran in the worker process.
     """
 
     serial: int
@@ -57,6 +58,7 @@ class Run(Record, kw_only=True):
     batch: list[int] = []
     interrupted_at: float = inf
     is_undoing: bool = False
+    task_process: int = 0
 
 
 class Stay(Record, kw_only=True):

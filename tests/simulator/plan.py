@@ -44,7 +44,7 @@ FIRST_MINUTE = 5
 """When the wall clock first shows a full minute."""
 
 SYNC = "def"
-"""Among the options of a task, makes it a `def` function, which runs in a thread."""
+"""Among the options of a task, makes it a `def` function."""
 
 SIGNAL = "go"
 UNAWAITED_SIGNALS = ("g", "o")
@@ -69,6 +69,11 @@ MARKER = "731908264557"
 """Is part of all data that encryption has to hide."""
 DELAYED = ("delayed", "sleeping", "awaiting_signal", "awaiting_children")
 """The states that plans and listings call "delayed"."""
+
+
+def is_exclusive(options: Options) -> bool:
+    """Return whether a task is a `def` function that names no executor."""
+    return SYNC in options and "executor" not in options
 
 
 class Statement(Struct, omit_defaults=True, repr_omit_defaults=True):
@@ -202,6 +207,8 @@ class Plan(Struct, omit_defaults=True):
     Attributes:
         seed: Determines latencies, jitter and ids.
         tasks: The options of each task. One with `max_size` is a batch task, and one with `SYNC` is not async.
+        task_processes: Whether the workers have them, as under `echomq worker`. Otherwise, the jobs of `def` tasks that
+            name no executor run in the worker process.
         caps: The workers' `queue_concurrency`.
         model_queues: The `queues` of a lifespan, if the application has one.
         model_concurrency: Its `concurrency`, which those queues share.
@@ -230,6 +237,7 @@ class Plan(Struct, omit_defaults=True):
     events: list[Event]
     workers: int = 1
     concurrency: int = 4
+    task_processes: bool = False
     caps: dict[str, int] = {}
     model_queues: list[str] = []
     model_concurrency: int = 0

@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, TypeVar
 from unittest import mock
 
-from echomq import Backoff, ConnectionFailedError, JobFilter, OutcomeUnknownError, Worker, WorkerOptions
+from echomq import Backoff, ConnectionFailedError, EchoMQ, JobFilter, OutcomeUnknownError, Worker, WorkerOptions
 from echomq._utils.errors import OutOfMemoryError
 from echomq._utils.event_loop import run_in_thread, wait_event
 from echomq.app import state_of
@@ -88,6 +88,7 @@ from tests.simulator.world.replication import ReplicatedServer
 from tests.simulator.world.runtime import deferred_collection, virtual_runtime
 from tests.simulator.world.server import Server, name_command
 from tests.simulator.world.stays import RecordingStore
+from tests.simulator.world.task_processes import simulated_task_processes
 
 T = TypeVar("T")
 
@@ -105,7 +106,6 @@ _WORKER_OPTIONS = WorkerOptions(
     cancel_timeout=CANCEL_TIMEOUT,
     cleanup_interval=5,
     report_interval=10,
-    process_pool_size=1,
 )
 _RETRIES = ("jobs.reprocess", "bulk.retry", "workflows.retry")
 _UNDO = {
@@ -167,6 +167,7 @@ class _Simulation:
         self._worker_numbers = count()
         self._slots: dict[int, Process] = {}
         self._workers: dict[Process, Worker] = {}
+        self._releases: dict[Process, Release] = {}
         self._producer_process = Process("producer")
         self._operations: list[asyncio.Future[None]] = []
         self._outage_ends = self._faults_end = 0.0
@@ -180,7 +181,10 @@ class _Simulation:
     def run(self) -> None:
         operator = Process("operator")
         self._network.routes[operator].is_instant = True
-        with virtual_runtime(self._network, self._random, self._log):
+        with (
+            simulated_task_processes(self._network, self._import_in_task_process, self._behavior.record_kill),
+            virtual_runtime(self._network, self._random, self._log),
+        ):
             try:
                 self._kernel.run(self._spawn(operator, self._direct()))
             except Exception:
@@ -267,6 +271,12 @@ class _Simulation:
             install(release.app, self._database.engine, outbox=True)
         return release
 
+    def _import_in_task_process(self) -> EchoMQ:
+        """Run in a new task process, which has the release of its worker."""
+        thread = current_thread()
+        self._behavior.task_processes[thread] = thread.ident
+        return self._releases[thread.process].copy().app
+
     async def _serve_producer(self) -> None:
         """Run in the producer's process."""
         self._producer_loop = asyncio.get_running_loop()
@@ -293,6 +303,8 @@ class _Simulation:
         if policy := first_policy if slot == 0 else other_policy:
             state_of(release.app).retention = check_policies({"*": policy})
         self._workers[process] = Worker(release.app, self._plan.queues, options=options)
+        self._workers[process]._prefers_task_processes = self._plan.task_processes
+        self._releases[process] = release
         if self._kernel.now < self._outage_ends:
             self._cut_off(process)
         if self._kernel.now < self._server.refuses_until:

@@ -344,9 +344,10 @@ def test_a_failover_excuses_only_what_it_has_undone(name: str, damage: Callable[
     assert name in check(history)
 
 
+THREAD: Options = {SYNC: True, "executor": "thread"}
 STOP_PLAN = Plan(
     1,
-    {"thread": {SYNC: True, "interruptible": True}, "once": {SYNC: True, "max_attempts": 1}},
+    {"thread": {**THREAD, "interruptible": True}, "once": {**THREAD, "max_attempts": 1}},
     [
         Event(0.5, "enqueue_many", [Call(1, "thread", steps=["step"], work=4), Call(2, "thread", work=5)]),
         Event(0.5, "enqueue", [Call(3, "thread", options={"timeout": 0.2, "max_attempts": 2}, work=7, blocks=True)]),
@@ -358,10 +359,11 @@ STOP_PLAN = Plan(
 )
 
 STOP_BREAKS: list[tuple[str, Callable[[Facts], object]]] = [
+    ("default_jobs_have_their_process", lambda f: change(run(f, 2), declared={SYNC: True, "interruptible": True})),
     ("interruptible_threads_stop", lambda f: change(run(f, 1), interrupted_at=4.5, end=4.5)),
     ("interruptible_threads_stop", lambda f: change(run(f, 2), interrupted_at=4.5, end=4.5)),
     ("interruptible_threads_stop", lambda f: change(f.claim_of(run(f, 2)), end=1)),
-    ("interruptible_threads_stop", lambda f: change(run(f, 2), declared={SYNC: True})),
+    ("interruptible_threads_stop", lambda f: change(run(f, 2), declared=THREAD)),
     ("interruptible_threads_stop", lambda f: change(interrupt(f, 2), is_in_echomq=True)),
     ("interruptible_threads_stop", lambda f: change(interrupt(f, 2), serials=[run(f, 2, 1).serial])),
     ("interruptible_threads_stop", lambda f: f.history.add(interrupt(f, 2))),
@@ -369,8 +371,8 @@ STOP_BREAKS: list[tuple[str, Callable[[Facts], object]]] = [
     ("timeouts_are_not_crashes", lambda f: change(stays(f, 3)[2], crashes=1)),
     ("only_failures_use_attempts", lambda f: change(run(f, 3, 1), retries=0)),
     ("single_attempts_do_not_start_twice", lambda f: change(f.enqueues[2].call, options={"max_attempts": 1})),
-    ("dead_jobs_have_a_reason", lambda f: change(run(f, 4), declared={SYNC: True})),
-    ("dead_jobs_have_a_reason", lambda f: change(run(f, 5), declared={SYNC: True})),
+    ("dead_jobs_have_a_reason", lambda f: change(run(f, 4), declared=THREAD)),
+    ("dead_jobs_have_a_reason", lambda f: change(run(f, 5), declared=THREAD)),
 ]
 
 
@@ -390,6 +392,24 @@ def test_a_stopped_job_is_judged_by_its_options(name: str, damage: Callable[[Fac
     history = deepcopy(history_of_stops())
     damage(Facts(history))
     assert name in check(history)
+
+
+def plan_default_jobs(*, task_processes: bool) -> Plan:
+    calls = [Call(number, "default" if number < 4 else "thread", work=2) for number in range(1, 6)]
+    tasks: dict[str, Options] = {"default": {SYNC: True}, "thread": THREAD}
+    return Plan(1, tasks, [Event(0.5, "enqueue", [call]) for call in calls], task_processes=task_processes)
+
+
+@pytest.mark.parametrize(("task_processes", "expected"), [(False, 0), (True, 3)])
+def test_default_jobs_get_task_processes_or_take_turns(task_processes: bool, expected: int) -> None:
+    history = simulate(plan_default_jobs(task_processes=task_processes))
+    assert check(history) == {}
+    assert len({run.task_process for run in history.all(Run)} - {0}) == expected
+
+
+def test_default_jobs_that_take_no_turns_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("echomq.engine.worker.execution.thread_turns.ThreadTurns._fits", lambda *_: True)
+    assert "default_jobs_have_their_process" in check(simulate(plan_default_jobs(task_processes=False)))
 
 
 KILL_PLAN = Plan(

@@ -61,7 +61,6 @@ OPTIONS: dict[type, tuple[Callable[[], list[Options]], Exclusions]] = {
         tasks,
         {
             "Only concerns calling the function": "name aliases version supplied on_type_mismatch",
-            "Threads are the default of a def task, and processes are left to the chaos suite": "executor",
             "Generated for calls": "on_commit",
         },
     ),

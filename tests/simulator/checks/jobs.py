@@ -1,7 +1,7 @@
 """The promises about a single job."""
 
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import combinations, pairwise
 from math import inf
 
 from tests.simulator.checks.facts import (
@@ -33,7 +33,7 @@ from tests.simulator.history import (
     Run,
     Stay,
 )
-from tests.simulator.plan import MAIN, MAX_PAUSES, PAUSE
+from tests.simulator.plan import MAIN, MAX_PAUSES, PAUSE, SYNC, is_exclusive
 
 
 def nothing_crashes(facts: Facts) -> Iterator[str]:
@@ -211,6 +211,18 @@ def _counted_attempts(facts: Facts, previous: Run | None, revivals: list[Action]
         return {0} if resets else counts
     # Dying without a run, as a cancelled or refused job does, uses an attempt too.
     return counts | {max(counts) + len(revivals)} | ({0} if resets else set())
+
+
+def default_jobs_have_their_process(facts: Facts) -> Iterator[str]:
+    """A job of a `def` task that names no executor never runs beside another `def` job in the same process."""
+    runs = [run for run in facts.runs if SYNC in run.declared and run.serial not in run.batch[1:]]
+    for first, second in combinations(runs, 2):
+        is_same_process = (first.worker, first.task_process) == (second.worker, second.task_process)
+        has_default = is_exclusive(first.declared) or is_exclusive(second.declared)
+        # The `concurrency` of a lifespan lets that many jobs of its queues in at a time.
+        share_model = facts.plan.model_concurrency and {first.queue, second.queue} <= set(facts.plan.model_queues)
+        if is_same_process and has_default and not share_model and second.start < first.end:
+            yield f"job #{second.number} started at {second.start:.3f} in the process of job #{first.number}"
 
 
 def repeated_pauses_are_bounded(facts: Facts) -> Iterator[str]:

@@ -36,8 +36,10 @@ from tests.simulator.plan import (
     PAUSE,
     RAISED_CONCURRENCY,
     SIGNAL_TIMEOUT,
+    SYNC,
     UNSERVED,
     Options,
+    is_exclusive,
 )
 
 # Limit: periodic checks.
@@ -47,6 +49,8 @@ _POLL = 2.1 + TRANSIT
 """How long an idle worker that has missed a wake-up takes to fetch: `poll_interval`, and the server's timer."""
 _SWEEP = 1.0
 """How often workers look for gates that an operator has changed, and for jobs that await their hooks."""
+_FETCH_PAUSE = 1.0
+"""How long a worker claims less after it has released a job for lack of a process."""
 _RECHECK = 5
 """How often a debounced job checks on a predecessor that is suspended."""
 
@@ -242,8 +246,31 @@ def _busy_workers(facts: Facts, queue: str) -> Iterator[Period]:
                 ends += [each.end for each in resumes if each.target == action.target and each.start > action.start]
             closed[action.target].append((action.start, min(ends, default=inf)))
     for worker, periods in slots.items():
+        closed[worker] += _short_of_processes(facts, worker)
         closed[worker] += _full_periods(facts, worker, queue, periods)
     return crowded([period for periods in closed.values() for period in crowded(periods, 1)], facts.plan.workers)
+
+
+@lru_cache(maxsize=16)
+def _short_of_processes(facts: Facts, worker: str) -> list[Period]:
+    """Return when a `def` job may have had to wait for a worker's processes, and so kept the jobs behind it waiting.
+
+    Limit: claimed jobs.
+    """
+    declared = [deploy.tasks for deploy in facts.deploys]
+    if not any(is_exclusive(options) for tasks in declared for options in tasks.values()):
+        return []
+    runs = [run for run in facts.runs if run.worker == worker and SYNC in run.declared]
+    waiting = [
+        (stay.start, min([stay.end, *(run.start for run in job.runs if facts.claim_of(run) is stay)]))
+        for job in facts.jobs.values()
+        if any(SYNC in tasks[job.origin.call.task] for tasks in declared)
+        for stay in job.stays
+        if stay.state in ("pending", "active")
+    ]
+    return [
+        (start, end + _FETCH_PAUSE) for run in runs for start, end in within(facts.claimed_at(run), run.end, waiting)
+    ]
 
 
 def _full_periods(facts: Facts, worker: str, queue: str, used: list[tuple[str, Period]]) -> list[Period]:
@@ -272,6 +299,7 @@ def _held_by_worker(facts: Facts, job: Job, claim: Stay) -> Iterator[Period]:
     """Yield when a claimed job may wait for its batch, for a current token, or to run alone. Limit: claimed jobs."""
     yield claim.start, claim.start + batch_wait(job.origin.declared)
     yield from _queue_limits(facts, claim)
+    yield from _short_of_processes(facts, claim.process)
     if _is_suspect(facts, job, claim):
         yield from ((run.start, run.end) for run in facts.runs if run.worker == claim.process)
 

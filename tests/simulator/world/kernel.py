@@ -79,7 +79,7 @@ class Thread(greenlet):  # type: ignore[misc]
         self.kernel = kernel
         self.process = process
         self.ident = 0
-        self.is_daemon = False
+        self.is_daemon = self.is_killed = False
         self.after_wait: Callable[[], None] = lambda: None
         self.exited = WaitQueue()
         self._function = function
@@ -116,8 +116,12 @@ class Thread(greenlet):  # type: ignore[misc]
     def wake(self) -> None:
         self.kernel.call_at(self.kernel.now, self._resume, self._turn)
 
+    def kill(self) -> None:
+        """Never resume this thread."""
+        self.is_killed = True
+
     def _resume(self, turn: int) -> None:
-        if turn != self._turn or not self.process.is_alive:
+        if turn != self._turn or self.is_killed or not self.process.is_alive:
             return
         if self.process.frozen_until > self.kernel.now:
             self.kernel.call_at(self.process.frozen_until, self._resume, turn)

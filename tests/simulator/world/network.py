@@ -133,7 +133,7 @@ class EventLoop(asyncio.BaseEventLoop):
 
     def run_forever(self) -> None:
         """Leave out the hooks for async generators, which all simulated threads would share."""
-        self._thread_id = id(self)
+        self._thread_id, self._thread = id(self), current_thread()
         asyncio._set_running_loop(self)
         self._stopping = False
         try:
