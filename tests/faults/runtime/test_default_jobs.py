@@ -54,9 +54,9 @@ async def test_task_can_use_an_alarm(server: RealServer, unsafe: ModuleType) -> 
 
 async def test_library_that_is_not_thread_safe_renders_every_document(server: RealServer, unsafe: ModuleType) -> None:
     pytest.importorskip("pypdfium2")
-    handles = await unsafe.render_pdf.aenqueue_many([(20,)] * 60)
+    handles = await unsafe.render_pdf.aenqueue_many([(10,)] * 40)
     async with start(server) as worker:
-        assert await results_of(handles) == [20 * 300 * 300] * 60
+        assert await results_of(handles) == [10 * 300 * 300] * 40
         assert sum(") started" in line for line in worker.log) == 1
 
 

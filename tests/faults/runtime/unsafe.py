@@ -17,6 +17,22 @@ vars(process_pool)["_MIN_START_PAUSE_S"] = vars(process_pool)["_MAX_START_PAUSE_
 
 app = EchoMQ()
 
+_TEXT = (
+    b"BT /F1 9 Tf 12 TL 5 290 Td "
+    + b"(Invoice 1234567890: the quick brown fox jumps over the lazy dog) ' " * 20
+    + b"ET"
+)
+_INVOICE = b"""%%PDF-1.4
+1 0 obj <</Type /Catalog /Pages 2 0 R>> endobj
+2 0 obj <</Type /Pages /Kids [3 0 R] /Count 1>> endobj
+3 0 obj <</Type /Page /Parent 2 0 R /MediaBox [0 0 300 300] /Contents 4 0 R /Resources <</Font <</F1 5 0 R>>>>>> endobj
+4 0 obj <</Length %d>> stream
+%s
+endstream endobj
+5 0 obj <</Type /Font /Subtype /Type1 /BaseFont /Helvetica>> endobj
+trailer <</Root 1 0 R>>
+""" % (len(_TEXT), _TEXT)
+
 
 def emit(event: str) -> None:
     os.write(1, f"{event} {os.getpid()}\n".encode())
@@ -68,12 +84,12 @@ def draw_chart(customer: str) -> str:
 def render_pdf(pages: int) -> int:
     """Return the number of pixels."""
     pdfium = importlib.import_module("pypdfium2")
-    with pdfium.PdfDocument.new() as created:
-        for _ in range(pages):
-            created.new_page(300, 300).close()
-        created.save(data := BytesIO())
-    with pdfium.PdfDocument(data.getvalue()) as document:
-        return sum(bitmap.width * bitmap.height for bitmap in (page.render() for page in document))
+    pixels = 0
+    for _ in range(pages):
+        with pdfium.PdfDocument(_INVOICE) as document:
+            bitmap = document[0].render()
+            pixels += bitmap.width * bitmap.height
+    return pixels
 
 
 @app.task(max_attempts=1)
