@@ -86,7 +86,7 @@ async def test_serves_application_metrics_and_a_blocked_process(server: RealServ
         error.value.close()
 
 
-async def enqueue_orders(server: RealServer, *orders: dict[str, object]) -> None:
+async def enqueue_orders(server: RealServer, *orders: dict[str, int]) -> None:
     async with EchoMQ(server.url) as app:
         for arguments in orders:
             await app.ajobs("counted").enqueue(json.dumps({"task": "order", "args": arguments}).encode())
