@@ -1,6 +1,7 @@
 """Frames the messages between processes: a 4-byte big-endian length, followed by a MessagePack body."""
 
 import socket
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -40,9 +41,14 @@ class FrameBuffer:
         del data[:end]
         return body
 
-    def recv(self, sock: socket.socket) -> bytearray:
-        """Return the next body, reading from a blocking socket as needed. Raises `EOFError` if the peer closes it."""
+    def recv(self, sock: socket.socket, wait: Callable[[], object] | None = None) -> bytearray:
+        """Return the next body, reading from a blocking socket as needed. Raises `EOFError` if the peer closes it.
+
+        `wait` is called before each read.
+        """
         while not self._data or (body := self.pop()) is None:
+            if wait is not None:
+                wait()
             if not (data := sock.recv(RECV_BYTES)):
                 raise EOFError
             self._data += data

@@ -9,13 +9,15 @@ import mmap
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import patch
 
 from echomq import EchoMQ
+from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.stats import MemoryUse
 from echomq.features.task_processes import attempt, kept_attempts, lifespans, process_main, scaler
 from echomq.features.task_processes.channel import WorkerChannel
@@ -164,10 +166,17 @@ def simulated_task_processes(
         children[child.thread] = child
         return child.worker_end
 
-    def handle_signal(_signum: int, handler: Callable[[], object]) -> None:
-        context = copy_context()
-        children[current_thread()].on_interrupt = lambda: context.run(handler)
+    @contextmanager
+    def guard_signals(job: ActiveJob, flags: mmap.mmap) -> Iterator[None]:
+        child = children[current_thread()]
+        child.on_interrupt = partial(copy_context().run, attempt._receive_interrupt, job, flags)
+        try:
+            attempt._receive_interrupt(job, flags)
+            yield
+        finally:
+            child.on_interrupt = lambda: None
 
+    cpu = SimpleNamespace(programs=0, lap=float)
     folder = SimpleNamespace(remember=lambda: None, restore=lambda: None)
     with ExitStack() as stack:
         for owner, replacements in (
@@ -176,9 +185,9 @@ def simulated_task_processes(
             (scaler, {"available_cpus": lambda: 2, "TASK_PROCESS_BYTES": {}}),
             (lifespans, {"new_event_loop": lambda: EventLoop(network)}),
             (kept_attempts, {"ThreadPoolExecutor": _HookThread}),
-            (attempt, {"signal": SimpleNamespace(signal=handle_signal), "_SignalStateGuard": nullcontext}),
+            (attempt, {"_SignalGuard": guard_signals}),
             (attempt, {"reaped_usage": int, "has_zombie": bool, "_report_commits": lambda *_: None}),
-            (process_main, {"_read_cpu_time": float, "allocated_bytes": int, "_WorkingDirectory": lambda: folder}),
+            (process_main, {"_CpuMeter": lambda: cpu, "allocated_bytes": int, "_WorkingDirectory": lambda: folder}),
         ):
             stack.enter_context(patch.multiple(owner, **replacements))
         yield

@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 from contextvars import copy_context
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -47,18 +47,25 @@ if sys.platform != "win32":
     from echomq.features.task_processes.ipc import INTERRUPT_SIGNAL
 
     _CPU_TIMERS: Final = {signal.SIGVTALRM: signal.ITIMER_VIRTUAL, signal.SIGPROF: signal.ITIMER_PROF}
+    _NUMBERED_CPU_TIMERS: Final = tuple(enumerate(_CPU_TIMERS.values()))
     _RESTORED_SIGNALS: Final = (*_CPU_TIMERS, INTERRUPT_SIGNAL, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
 
 _COMMIT_POLL_S: Final = 0.005
+_DEFAULT_HANDLER: Final = int(signal.SIG_DFL)
 
 # `signal.getsignal` tries to convert each handler to an enum, which is too slow to do for every job.
 _get_signal_handler: Final[Any] = getattr(sys.modules.get("_signal"), "getsignal", signal.getsignal)
+_ACTIVE_GUARD: Final[list["_SignalGuard"]] = []  # Empty between attempts.
+_keys_of: Final = lru_cache(QueueKeys.from_key)
 
 
-def run_attempt(request: RunRequest, channel: WorkerChannel, tasks: TaskCache) -> RunResult:
-    """Run one attempt. If the task raises, choose what the worker should do with the job, such as a retry."""
+def run_attempt(request: RunRequest, channel: WorkerChannel, tasks: TaskCache, usage: object) -> RunResult:
+    """Run one attempt. If the task raises, choose what the worker should do with the job, such as a retry.
+
+    `usage` is the result of `reaped_usage` before the attempt.
+    """
     # Later jobs see the context variables that the imports have set, but not those of this job.
-    variables, usage, loaded = copy_context(), reaped_usage(), tasks.loaded[request.task_name]
+    variables, loaded = copy_context(), tasks.loaded[request.task_name]
     errors: list[BaseException] = []
     try:
         if request.items is not None:
@@ -122,7 +129,7 @@ def _create_backend(
         run_id,
         channel.send_update if item is None else lambda update: channel.send_update(replace(update, item=item)),
         backend_of(loaded.task).workflow_backend,
-        QueueKeys.from_key(request.key_prefix),
+        _keys_of(request.key_prefix),
         backoff,
         channel.flags,
         loaded.resources,
@@ -155,9 +162,7 @@ def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, 
                 return task.definition.schema.results.encode(value)
         return encoded
 
-    with job.allow_interrupt(), _SignalStateGuard():
-        signal.signal(INTERRUPT_SIGNAL, lambda *_: _receive_interrupt(job, flags))
-        _receive_interrupt(job, flags)  # The signal may have arrived before the handler was installed.
+    with job.allow_interrupt(), _SignalGuard(job, flags):
         try:
             result.value = middleware.call_sync(invoker, job, Context(job, backend), encode_result)
         except BaseException as error:
@@ -182,9 +187,7 @@ def _run_batch(
     CURRENT_JOB.set(batch := start_batch(jobs, backend))
     enter_scope(batch)
     try:
-        with batch.allow_interrupt(), _SignalStateGuard():
-            signal.signal(INTERRUPT_SIGNAL, lambda *_: _receive_interrupt(batch, flags))
-            _receive_interrupt(batch, flags)
+        with batch.allow_interrupt(), _SignalGuard(batch, flags):
             loaded.middleware.call_sync(invoker, batch, Context(batch, backend), lambda _: None)
     except BaseException as error:
         result.items = choose_outcomes(batch, backend.conclude(batch, error), invoker, defaults, capture_error)
@@ -229,6 +232,12 @@ def _decode_job(request: RunRequest, channel: WorkerChannel, resolver: TaskResol
     return job
 
 
+def _handle_interrupt_signal(*_: object) -> None:
+    """Stays installed between attempts, which saves system calls."""
+    if _ACTIVE_GUARD:
+        _receive_interrupt(_ACTIVE_GUARD[0].job, _ACTIVE_GUARD[0].flags)
+
+
 def _receive_interrupt(job: ActiveJob, flags: mmap.mmap) -> None:
     if flags[SharedFlag.IS_INTERRUPTED]:
         event, _, message = read_shared(flags, SHARED_STOP_REASON).partition(" ")
@@ -244,24 +253,33 @@ def _report_commits(job: ActiveJob, flags: mmap.mmap) -> None:
         SYSTEM_CLOCK.sleep(_COMMIT_POLL_S)
 
 
-class _SignalStateGuard:
-    """Stops timers and restores signal handlers after a task, so that they cannot affect the next one.
+class _SignalGuard:
+    """Lets the worker interrupt a task. Afterwards, stops its timers and restores the handlers for the next task.
 
     Handlers installed at import time are kept, and so are their CPU timers, which profilers rely on.
     """
 
-    __slots__ = ("_saved",)
+    __slots__ = ("_saved", "flags", "job")
+
+    def __init__(self, job: ActiveJob, flags: mmap.mmap) -> None:
+        self.job = job
+        self.flags = flags
 
     def __enter__(self) -> None:
+        if _get_signal_handler(INTERRUPT_SIGNAL) is not _handle_interrupt_signal:
+            signal.signal(INTERRUPT_SIGNAL, _handle_interrupt_signal)
         self._saved = list(map(_get_signal_handler, _RESTORED_SIGNALS))
+        _ACTIVE_GUARD.append(self)
+        _receive_interrupt(self.job, self.flags)  # The signal may have arrived before the attempt.
 
     def __exit__(self, *_exc_info: object) -> None:
+        _ACTIVE_GUARD.clear()
         signal.setitimer(signal.ITIMER_REAL, 0)  # This also cancels `signal.alarm`.
         handlers = list(map(_get_signal_handler, _RESTORED_SIGNALS))
         # The signals of the CPU timers come first in `_RESTORED_SIGNALS`. Stop a timer if the task has changed its
         # handler, or if it has no handler and so would kill the process.
-        for timer, current, saved in zip(_CPU_TIMERS.values(), handlers, self._saved, strict=False):
-            if current is not saved or current == signal.SIG_DFL:
+        for index, timer in _NUMBERED_CPU_TIMERS:
+            if handlers[index] is not self._saved[index] or handlers[index] == _DEFAULT_HANDLER:
                 signal.setitimer(timer, 0)
         if handlers != self._saved:
             for signum, current, saved in zip(_RESTORED_SIGNALS, handlers, self._saved, strict=True):

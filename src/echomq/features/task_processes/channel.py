@@ -4,6 +4,7 @@ import mmap
 import os
 import socket
 import threading
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -32,11 +33,12 @@ _decode_request: Final = msgspec.msgpack.Decoder(Request).decode
 class WorkerChannel:
     """The task process's end of the socket. A task's threads may use it, but its forks must not."""
 
-    def __init__(self, sock: socket.socket, flags: mmap.mmap) -> None:
+    def __init__(self, sock: socket.socket, flags: mmap.mmap, wait: Callable[[], object] | None = None) -> None:
+        """`wait` blocks until the socket is readable."""
         self.flags = flags
         self.read_stop = partial(read_notice, flags)
         self._socket = sock
-        self._frames = FrameBuffer()
+        self._receive = partial(FrameBuffer().recv, sock, wait)
         self._pid = os.getpid()
         self._run_id: int | None = None
         self._lock = threading.Lock()
@@ -50,7 +52,7 @@ class WorkerChannel:
     def receive_request(self) -> Request | None:
         """Wait for the next request. Returns None when the worker closes the socket."""
         try:
-            request: Request = _decode_request(self._frames.recv(self._socket))
+            request: Request = _decode_request(self._receive())
         except EOFError:
             return None
         # Without calls, a `HookRequest` gets no reply, and the flag may already be about the next request.
@@ -80,7 +82,7 @@ class WorkerChannel:
                 return UpdateReply(error="Cannot update a job after its task has returned.")
             self._socket.sendall(encode_frame(request))
             try:
-                return msgspec.msgpack.decode(self._frames.recv(self._socket), type=UpdateReply)
+                return msgspec.msgpack.decode(self._receive(), type=UpdateReply)
             except EOFError:
                 kill_own_group()
                 raise

@@ -90,8 +90,6 @@ class LoadRequest(msgspec.Struct, frozen=True, array_like=True, tag=0):
 class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag=1):
     """Asks a task process to run one attempt."""
 
-    load: LoadRequest | None
-    """What to send first to a process that has not imported the task. It is not sent as a part of this request."""
     task_name: str
     queue: str
     job_id: str

@@ -16,9 +16,11 @@ import importlib
 import importlib.util
 import mmap
 import os
+import select
 import socket
 import sys
 import threading
+from time import process_time  # noqa: TID251 - measures CPU use
 from typing import Final
 
 from echomq._utils.signals import CONTROL_SIGNALS, STACK_SIGNALS, handle_signals, ignore_signal, unblock_signals
@@ -97,7 +99,10 @@ def main(
     keep_sessions_open()  # A task that uses `with app:` must not close the app for the next task.
     with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks(), guard_streams():
         sock.settimeout(None)  # The application may have set a default.
-        serve(WorkerChannel(sock, flags), TaskCache(ModuleLoader(main_file, main_package, app_target)))
+        # Linux wakes a thread that blocks in `recv` whenever the worker reads from the socket, but not one in `poll`.
+        poller = select.poll()
+        poller.register(sock, select.POLLIN)
+        serve(WorkerChannel(sock, flags, poller.poll), TaskCache(ModuleLoader(main_file, main_package, app_target)))
 
 
 def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
@@ -106,18 +111,22 @@ def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
     DEADLOCK_CHECK.set(channel)
     # The usual size of the process, against which `_trim_if_grown` measures growth.
     normal_bytes = 0
-    folder = _WorkingDirectory()
+    folder, cpu = _WorkingDirectory(), _CpuMeter()
     while (request := channel.receive_request()) is not None:
         if isinstance(request, HookRequest):
             assert tasks.kept is not None
             has_freed_locals = tasks.kept.run(request)
             folder.restore()
+            cpu.lap()  # The programs of a hook are not those of the next job.
             normal_bytes = _trim_if_grown(normal_bytes) if has_freed_locals else normal_bytes
             if request.calls:
                 channel.send_result(RunResult(request.run_id))
             continue
-        cpu_before = _read_cpu_time()
-        result = _load(request, tasks) if isinstance(request, LoadRequest) else run_attempt(request, channel, tasks)
+        cpu.started_at = process_time()
+        if isinstance(request, LoadRequest):
+            result = _load(request, tasks)
+        else:
+            result = run_attempt(request, channel, tasks, cpu.programs)
         if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
             os._exit(0)
         # A task may change the working directory, and even delete it. An import or a lifespan changes it for good.
@@ -125,7 +134,7 @@ def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
             folder.remember()
         else:
             folder.restore()
-        result.cpu_time = cpu_time = _read_cpu_time() - cpu_before
+        result.cpu_time = cpu_time = cpu.lap()
         if isinstance(request, LoadRequest):
             normal_bytes = allocated_bytes()
         elif cpu_time >= _MIN_GROWTH_CPU_S:
@@ -140,6 +149,26 @@ def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
         # Free the payload and the result now, because the wait for the next job may be long.
         del request, result
     tasks.close()
+
+
+class _CpuMeter:
+    """Measures the CPU time of all threads of this process, and of the programs that it has waited for.
+
+    Attributes:
+        started_at: The process's own CPU time when the request arrived.
+        programs: The usage of the programs after the previous request.
+    """
+
+    def __init__(self) -> None:
+        self.started_at = 0.0
+        self.programs = resource.getrusage(resource.RUSAGE_CHILDREN)
+
+    def lap(self) -> float:
+        """Return the seconds that the current request has used."""
+        before, after = self.programs, resource.getrusage(resource.RUSAGE_CHILDREN)
+        self.programs = after
+        programs_s = (after.ru_utime - before.ru_utime) + (after.ru_stime - before.ru_stime)
+        return process_time() - self.started_at + programs_s
 
 
 class _WorkingDirectory:
@@ -170,12 +199,6 @@ def _report_stack(flags: mmap.mmap) -> None:
         flags[SharedFlag.WANTS_STACK] = False
     elif job is not None:
         log_stack(job, stack)
-
-
-def _read_cpu_time() -> float:
-    """Return the CPU seconds of all threads of this process, and of the programs that it has waited for."""
-    own, programs = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
-    return own.ru_utime + own.ru_stime + programs.ru_utime + programs.ru_stime
 
 
 def _trim_if_grown(normal_bytes: int) -> int:

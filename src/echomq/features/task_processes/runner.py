@@ -213,7 +213,6 @@ class ProcessAttempt:
 
     def _create_request(self, job: ActiveJob) -> RunRequest:
         return RunRequest(
-            load=None,
             task_name=job.task_name,
             queue=job.queue,
             job_id=str(job.job_id),

@@ -33,10 +33,16 @@ async def open_pool(size: int = 1, *, max_jobs: int | None = None) -> AsyncItera
             yield pool
 
 
-def request_for(task: Task[..., Any], *args: object, **overrides: Any) -> RunRequest:
+class Request(RunRequest, frozen=True, kw_only=True):
+    """A request together with what its process has to import. The process ignores the extra field."""
+
+    load: LoadRequest
+
+
+def request_for(task: Task[..., Any], *args: object, **overrides: Any) -> Request:
     function = task.definition.function
     module, qualname = overrides.pop("module", function.__module__), overrides.pop("qualname", function.__qualname__)
-    request = RunRequest(
+    request = Request(
         load=LoadRequest(overrides.get("task_name", task.name), module, qualname, RetryDefaults(9, Backoff.fixed(7))),
         task_name=task.name,
         queue="q",
@@ -53,8 +59,7 @@ def request_for(task: Task[..., Any], *args: object, **overrides: Any) -> RunReq
 class _Job:
     """The `Waiter` and the `Receiver` of one request."""
 
-    def __init__(self, request: RunRequest, on_update: Callable[[UpdateRequest], Awaitable[UpdateReply]]) -> None:
-        assert request.load is not None
+    def __init__(self, request: Request, on_update: Callable[[UpdateRequest], Awaitable[UpdateReply]]) -> None:
         self.load, self.context, self._on_update = request.load, copy_context(), on_update
         self.process: TaskProcess | None = None
         self.events: asyncio.Queue[RunResult | BaseException | None] = asyncio.Queue()
@@ -83,7 +88,7 @@ class _Job:
 
 async def exchange(
     pool: ProcessPool,
-    request: RunRequest,
+    request: Request,
     *,
     on_update: Callable[[UpdateRequest], Awaitable[UpdateReply]],
     on_started: Callable[[TaskProcess], object] = lambda _: None,
@@ -107,7 +112,7 @@ async def exchange(
     return result
 
 
-async def run(pool: ProcessPool, request: RunRequest, updates: list[UpdateRequest] | None = None) -> Any:
+async def run(pool: ProcessPool, request: Request, updates: list[UpdateRequest] | None = None) -> Any:
     """Run a request and return its decoded result, or the action if it failed. Updates are added to `updates`."""
 
     async def on_update(update: UpdateRequest) -> UpdateReply:

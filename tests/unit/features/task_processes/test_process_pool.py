@@ -100,7 +100,6 @@ class TestReuse:
 class TestStartingAhead:
     async def test_replacement_starts_without_a_job_and_is_not_duplicated_by_one(self) -> None:
         request = request_for(cpu_tasks.pid)
-        assert request.load is not None
         async with open_pool(max_jobs=1) as pool:
             await pool.start([request.load])
             (first,) = pool.pids
@@ -110,7 +109,6 @@ class TestStartingAhead:
 
     async def test_death_before_the_first_job_does_not_fail_it(self) -> None:
         request = request_for(cpu_tasks.pid)
-        assert request.load is not None
         async with open_pool() as pool:
             await pool.start([request.load])
             os.kill(pool.pids[0], signal.SIGKILL)

@@ -312,8 +312,8 @@ class RunQueue:
         else:
             slots.release()  # This starts a waiting job of any queue, or wakes the fetchers of the backlogged queues.
         # `release` only wakes the fetchers of backlogged queues. A worker's only queue also waits for slots without a
-        # backlog.
-        if self.capacity.is_collecting and not slots.is_shared:
+        # backlog. While jobs are waiting, it claims nothing except to prefetch.
+        if self.capacity.is_collecting and not slots.is_shared and (not self.waiting or slots.is_prefetching()):
             self._wake_fetcher_soon()
 
     def _free_slot_later(self, job: ActiveJob, calls: "set[Future[Any]]") -> None:
@@ -398,7 +398,7 @@ class RunQueue:
     def _limit(self, free_slots: int) -> int:
         """Reduce a number of free slots to what the batcher, the acknowledgements and the processes allow."""
         free = min(free_slots - len(self.batcher.preparing), self._ack_capacity())
-        if self.demand.resource is None:
+        if self.demand.resource is None or (free <= 0 and not self.slots.is_shared):
             return free
         limit = max(0, self.demand.limit() - self._held.count)  # A successor may need the process as well as the slot.
         if limit and self.batcher.task_names:  # One process is enough for a whole batch.

@@ -469,8 +469,10 @@ class QueueSlots:
         """
         if (ledger := self._pool.ledger) is not None and ledger.has_available_sibling:
             return False
+        if demand.is_mixed or not self.is_shared:
+            return demand.is_mixed
         others = (each for queue in self._pool.queues.values() if queue.is_backlogged for each in queue.demands)
-        return demand.is_mixed or any(each.is_mixed and each.resource is demand.resource for each in others)
+        return any(each.is_mixed and each.resource is demand.resource for each in others)
 
     def is_giving_way(self) -> bool:
         """Return whether a slot that this consumer could use now is about to go to another queue or shard."""
