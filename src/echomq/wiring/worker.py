@@ -80,6 +80,7 @@ from echomq.features.admin.reporting.reporter import MarkWriter, SeriesWriter, S
 from echomq.features.admin.reporting.stacks import StackReader
 from echomq.features.admin.workers.control import DesiredState, ReportedControl
 from echomq.features.history.worker import RetentionKeeper, create_history_writer
+from echomq.features.task_processes.code_files import CodeFiles
 from echomq.features.task_processes.fork_server import ForkClient
 from echomq.features.task_processes.ipc import IS_TASK_PROCESS, TASK_PROCESS_HOOKS, LoadRequest
 from echomq.features.task_processes.process_pool import ProcessPool, check_process_tasks, locate_app
@@ -111,7 +112,7 @@ class Supervision(Struct, frozen=True):
     Attributes:
         table: Shows the worker's jobs to the supervisor.
         app_target: The application's `module:attribute`, which task processes import.
-        fork_server: Starts the task processes with `--preload`. If None, they are fresh interpreters.
+        fork_server: Forks the task processes. If None, they are fresh interpreters.
         import_s: How long importing the application took, in seconds.
         on_started: Awaited when the lifespans and task processes are ready, before the first fetch.
         on_stuck: Called when a handler is still running in this process after its hard timeout.
@@ -121,6 +122,7 @@ class Supervision(Struct, frozen=True):
         control: The id by which operators address this process and its siblings, and the *desired state* that operators
             have requested for them, such as a pause.
         on_control: Called with each new desired state, from any thread.
+        code: The files that task processes have to find unchanged. None if the processes inherit the application.
     """
 
     table: JobTable
@@ -133,6 +135,7 @@ class Supervision(Struct, frozen=True):
     control: ReportedControl
     on_control: Callable[[DesiredState], None]
     isolation: Isolation
+    code: CodeFiles | None = None
     scaling: ScalingOptions = ScalingOptions()
 
 
@@ -533,6 +536,7 @@ class Worker:
             fork_server=None if self._supervision is None else self._supervision.fork_server,
             on_directory_lost=None if self._supervision is None else self._supervision.on_directory_lost,
             job_table=None if self._supervision is None else self._supervision.table,
+            code=None if self._supervision is None else self._supervision.code,
             setup_s=setup_s + lifespan_resources.shared_setup_s,
             max_jobs=options.max_jobs_per_child,
             options=scaling._replace(is_size_chosen=options.process_pool_size is not None),

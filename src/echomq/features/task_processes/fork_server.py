@@ -133,7 +133,7 @@ class ForkClient:
         """Start a worker process. The result and the errors are as for `fork_task_process`."""
         return await self._fork(WORKER, [], _FORK_TIMEOUT_S)
 
-    async def fork_task_process(self, flags_fd: int, cwd: str | None = None) -> ForkedChild | None:
+    async def fork_task_process(self, flags_fd: int, cwd: str | None) -> ForkedChild | None:
         """Start a task process. Return None if the server is gone or cannot fork.
 
         A fork that has the application stays in the directory of the import, and so ignores `cwd`.

@@ -40,6 +40,7 @@ from echomq.errors import InvalidTaskError
 from echomq.features.output.writer import OutputChange
 from echomq.features.steps.replay import JournalReply
 from echomq.features.task_api.task import Task
+from echomq.features.task_processes.code_files import FileState
 from echomq.features.task_processes.debugging import MAX_DUMP_BYTES
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord
@@ -74,6 +75,8 @@ class LoadRequest(msgspec.Struct, frozen=True, array_like=True, tag=0):
     is_exclusive: bool = False
     """Whether the task names no executor. It is then found by its name alone, after the lifespans have been entered."""
     lifespan_timeout_s: float = 0.0
+    expected_files: dict[str, FileState] | None = None
+    """In the first request to a process that has to run the worker's release, the `CodeFiles.states`."""
     run_id: int = 0
 
     @classmethod
@@ -182,6 +185,10 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     """The outcome of each of `RunRequest.items`. None if `error` has ended the batch before that could be chosen."""
     is_missing: bool = False
     """After a `LoadRequest`, whether the task is one that only the worker process has."""
+    changed_file: str | None = None
+    """After a `LoadRequest`, a file that is not as expected. The process must then run no job."""
+    imported_files: dict[str, FileState] | None = None
+    """The files that the process has imported, and that the worker may not know of."""
 
 
 ProcessMessage = UpdateRequest | WaitReport | RunResult

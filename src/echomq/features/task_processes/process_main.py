@@ -36,6 +36,7 @@ from echomq.engine.worker.tracebacks import format_thread_stack
 from echomq.errors import InvalidResultError
 from echomq.features.task_processes.attempt import capture_error, run_attempt
 from echomq.features.task_processes.channel import WorkerChannel
+from echomq.features.task_processes.code_files import CodeCheck
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.features.task_processes.ipc import (
     IS_TASK_PROCESS,
@@ -111,7 +112,7 @@ def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
     DEADLOCK_CHECK.set(channel)
     # The usual size of the process, against which `_trim_if_grown` measures growth.
     normal_bytes = 0
-    folder, cpu = _WorkingDirectory(), _CpuMeter()
+    folder, cpu, code = _WorkingDirectory(), _CpuMeter(), CodeCheck()
     while (request := channel.receive_request()) is not None:
         if isinstance(request, HookRequest):
             assert tasks.kept is not None
@@ -124,16 +125,15 @@ def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
             continue
         cpu.started_at = process_time()
         if isinstance(request, LoadRequest):
-            result = _load(request, tasks)
+            result = _load(request, tasks, code)
+            folder.remember()  # An import or a lifespan changes the working directory for good.
         else:
             result = run_attempt(request, channel, tasks, cpu.programs)
+            folder.restore()  # A task may have changed it, and even deleted it.
         if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
             os._exit(0)
-        # A task may change the working directory, and even delete it. An import or a lifespan changes it for good.
-        if isinstance(request, LoadRequest):
-            folder.remember()
-        else:
-            folder.restore()
+        if code.is_enabled and len(sys.modules) != code.module_count:
+            result.imported_files = code.read_new_files()
         result.cpu_time = cpu_time = cpu.lap()
         if isinstance(request, LoadRequest):
             normal_bytes = allocated_bytes()
@@ -209,7 +209,18 @@ def _trim_if_grown(normal_bytes: int) -> int:
     return allocated_bytes()
 
 
-def _load(request: LoadRequest, tasks: TaskCache) -> RunResult:
+def _load(request: LoadRequest, tasks: TaskCache, code: CodeCheck) -> RunResult:
+    if request.expected_files is None:
+        return _load_task(request, tasks)
+    code.expect(request.expected_files)
+    if (changed_file := code.find_changed_file()) is not None:
+        return RunResult(request.run_id, changed_file=changed_file)
+    result = _load_task(request, tasks)
+    result.changed_file = code.find_changed_file()  # A deployment may have begun during the import.
+    return result
+
+
+def _load_task(request: LoadRequest, tasks: TaskCache) -> RunResult:
     try:
         if not tasks.load(request):
             return RunResult(request.run_id, is_missing=True)

@@ -21,6 +21,8 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextvars import Context
 from typing import Any, Final, Protocol
 
+import msgspec
+
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.platforms import IS_WINDOWS, describe_unsupported
@@ -33,6 +35,7 @@ from echomq.engine.worker.job_table import JobTable, TableField
 from echomq.engine.worker.log import LOG
 from echomq.errors import EchoMQError, InvalidTaskError, TaskProcessExitedError, UsageError
 from echomq.features.task_processes import task_process
+from echomq.features.task_processes.code_files import CodeFiles
 from echomq.features.task_processes.fork_server import ForkClient
 from echomq.features.task_processes.ipc import (
     LoadRequest,
@@ -123,14 +126,13 @@ class ProcessPool:
     Args:
         size: The maximum number of processes.
         app_target: The application that a fresh interpreter imports, as `module:attribute`.
-        fork_server: With `--preload`, forks processes that already have the application. If the server cannot fork,
-            the pool starts a fresh interpreter.
+        fork_server: The template, or the server of `--preload`. If it cannot fork, the pool starts a fresh interpreter.
         setup_s: How long the import and the start hooks took in the worker. It extends the startup timeout.
         max_jobs: The number of jobs after which a process is replaced.
         on_directory_lost: Called when a process cannot start because the working directory has been deleted, and no
             new directory has taken its place.
-        job_table: Shows whether the supervisor is replacing this worker process. During a replacement, an import that
-            fails defers its job instead of failing the attempt.
+        job_table: Shows whether the supervisor is replacing this worker process, and asks for that.
+        code: The release that every process has to run. By default, a process imports whatever is on disk.
         options: The other limits of the pool's growth.
 
     Attributes:
@@ -151,6 +153,7 @@ class ProcessPool:
         max_jobs: int | None = None,
         on_directory_lost: Callable[[], None] | None = None,
         job_table: JobTable | None = None,
+        code: CodeFiles | None = None,
         options: ScalingOptions | None = None,
     ) -> None:
         self.size = size
@@ -164,6 +167,7 @@ class ProcessPool:
         self._directory = current_directory()
         self._on_directory_lost = on_directory_lost
         self._job_table = job_table
+        self.code, self._checks_code = code or CodeFiles(), code is not None
         self._scaler = Scaler(self, options or ScalingOptions(), job_table)
         self._loads: Sequence[LoadRequest] = ()  # What each new process imports. With any, one process is kept ready.
         self._expected_bytes: int | None = None
@@ -240,7 +244,7 @@ class ProcessPool:
             (task,), is_required = self._starting, not any(load.is_exclusive for load in self._current_loads())
             self._changed.clear()
             await self._changed.wait()
-            if is_required and task.done() and (error := task.result()) is not None:
+            if is_required and task.done() and (error := task.result()) is not None and not self.code.is_outdated:
                 raise EchoMQError(
                     f"{'The system refused to start a task process' if isinstance(error, EndAttempt) else error}."
                     " Each task process imports the application again, so move what can only be done once,"
@@ -519,12 +523,23 @@ class ProcessPool:
             self._replenish()
         elif self._line and (oldest := next(iter(self._line))).load.task_name in {load.task_name for load in loads}:
             del self._line[oldest]
-            oldest.on_error(error)
+            oldest.on_error(self._spare_attempt(oldest.load, error))
         self._serve()
         self._notify_listeners()
 
+    def _spare_attempt(self, load: LoadRequest, error: BaseException) -> BaseException:
+        """Return the outcome of a job with `executor="process"`, for which no process is left and none could start."""
+        if self._job_table is None:
+            return error
+        if self.code.is_outdated and not self._job_table[TableField.WANTS_REPLACEMENT]:
+            LOG.info("Replacing this worker process, because task %s needs a task process", load.task_name)
+            self._job_table[TableField.WANTS_REPLACEMENT] = True
+        has_worked = any(each.task_name == load.task_name for each in self._loads)
+        is_spared = has_worked or self._job_table[TableField.IS_BEING_REPLACED]
+        return _defer("the import has failed") if is_spared and not isinstance(error, EndAttempt) else error
+
     def _record_failed_start(self, error: BaseException, pause: _StartPause) -> None:
-        if isinstance(error, EchoMQError) and not pause.failures:  # `_spawn` has logged an `EndAttempt`.
+        if isinstance(error, EchoMQError) and not pause.failures:  # An `EndAttempt` has been logged.
             outcome = f". The pool stays at {ready} of {self.size}" if (ready := self.busy + len(self.idle)) else ""
             LOG.error("Failed to start a task process: %s%s", error, outcome, exc_info=error.__cause__)
         pause.record_failure()
@@ -541,18 +556,24 @@ class ProcessPool:
 
     async def _load(self, request: LoadRequest, process: TaskProcess) -> TaskProcess:
         """Have a process import a task, and return the process. If this raises, the process has left the pool."""
+        if self._checks_code and not process.loaded_tasks:
+            request = msgspec.structs.replace(request, expected_files=self.code.states)
         try:
             result = await process.exchange(request, _refuse_update)
         except BaseException:
             self._discard(process)
             raise
+        if request.expected_files is not None:
+            is_replaced = self._is_stopping or bool(self._job_table and self._job_table[TableField.IS_BEING_REPLACED])
+            self.code.record_check(result.changed_file, is_being_replaced=is_replaced)
+        if result.changed_file is not None:
+            self._retire(process)
+            if self._line and not any(waiter.load.is_exclusive for waiter in self._line):
+                await asyncio.sleep(_SPAWN_RETRY_DELAY_S)
+            raise _defer("the worker's files have changed")
         if result.error is not None:
             # Do not reuse the process, because a second import would find half of the modules loaded.
             self._retire(process)
-            if self._job_table is not None and self._job_table[TableField.IS_BEING_REPLACED]:
-                # A deployment has changed the files in place, and may have broken them.
-                waiting_for = DeferCause(DeferReason.NO_PROCESS, "the new release cannot be imported")
-                raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS, cause=waiting_for))
             if isinstance(cause := rebuild_exception(result.error), InvalidTaskError):
                 raise cause
             raise EchoMQError(f"The import failed in a task process: {type(cause).__name__}: {cause!s:.500}") from cause
@@ -561,6 +582,7 @@ class ProcessPool:
             message = "Task %s runs in the worker process, one job at a time, because task processes do not register it"
             LOG.warning(message, request.task_name)
         process.loaded_tasks.add(request.task_name)
+        self.code.add(result.imported_files or {})
         return process
 
     def _pop_idle(self) -> TaskProcess | None:
@@ -599,7 +621,7 @@ class ProcessPool:
                 )
             await asyncio.sleep(_SPAWN_RETRY_DELAY_S)
             # Another worker may have the resources to run the job.
-            raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS, cause=DeferCause(DeferReason.NO_PROCESS))) from None
+            raise _defer() from None
         self._log_throttle.reset()
         self._processes.add(process)
         if self._is_stopping:
@@ -622,6 +644,10 @@ class ProcessPool:
         waiter = asyncio.create_task(exited)
         self._exiting[waiter] = process
         waiter.add_done_callback(self._exiting.pop)
+
+
+def _defer(*detail: str) -> EndAttempt:
+    return EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS, cause=DeferCause(DeferReason.NO_PROCESS, *detail)))
 
 
 async def _refuse_update(_request: UpdateRequest) -> UpdateReply:

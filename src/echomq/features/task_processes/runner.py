@@ -188,6 +188,8 @@ class ProcessAttempt:
         """Free the process first, so that it runs its next job while the executor ends this one."""
         job, process, self._process = self._job, self._process, None
         assert process is not None
+        if result.imported_files:
+            self._runner.pool.code.add(result.imported_files)
         if not result.has_standard_streams:
             message = "Replacing task process %d after job %s: the task closed a standard stream"
             LOG.warning(message, process.pid, job.job_id)

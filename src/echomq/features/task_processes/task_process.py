@@ -157,7 +157,7 @@ class TaskProcess(asyncio.Protocol):
             stack.callback(os.close, flags_fd)
             os.ftruncate(flags_fd, SHARED_CRASH_DUMP.stop)
             flags = mmap.mmap(flags_fd, 0)
-            forked = None if fork_server is None else await fork_server.fork_task_process(flags_fd)
+            forked = None if fork_server is None else await fork_server.fork_task_process(flags_fd, cwd)
             child = forked or ChildInterpreter(
                 f"{__package__}.process_main:main",
                 PROCESS_MARKER,

@@ -51,7 +51,7 @@ class Template(ForkClient):
         self._pid: int | None = pid
         self._inherited = inherited
 
-    async def fork_task_process(self, flags_fd: int, cwd: str | None = None) -> ForkedChild | None:
+    async def fork_task_process(self, flags_fd: int, cwd: str | None) -> ForkedChild | None:
         """Start a task process. Return None if it has to be a fresh interpreter. Raises `OSError`."""
         if self._pid is None or _read_inherited() != self._inherited:
             return None

@@ -59,6 +59,7 @@ from echomq.engine.worker.siblings.table import Siblings, SiblingTable
 from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError, ValidationError
 from echomq.features.task_processes import process_main
+from echomq.features.task_processes.code_files import CodeFiles
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.features.task_processes.fork_server import ForkClient, start_fork_server
 from echomq.features.task_processes.open_files import flush_all_files
@@ -129,6 +130,7 @@ class _Import(NamedTuple):
     seconds: float
     fork_server_pid: int | None = None
     template: Template | None = None
+    code: CodeFiles | None = None
 
 
 def main(socket_fd: int, liveness_fd: int) -> int:
@@ -160,8 +162,11 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     # An import error is kept for `_run` to report, because the control channel is only set up after the fork.
     imported: _Import | BaseException
     try:
+        code = None if config.preload else CodeFiles()
         app = load_app(config.app)
-        imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, template=template)
+        if code is not None:
+            code.record_import()
+        imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, template=template, code=code)
         if config.preload:
             # Check before the fork too, because the fork server could not run with monkey patches either.
             _exit_if_patched(start)
@@ -315,6 +320,7 @@ class _WorkerProcess:
             control=start.assignment.control,
             on_control=channel.send,
             isolation=self._isolation,
+            code=imported.code,
             scaling=ScalingOptions(
                 max_memory_bytes=config.max_memory_bytes,
                 supervisor_pid=start.assignment.supervisor_pid,
