@@ -24,7 +24,7 @@ import select
 import sys
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextvars import copy_context
 from functools import partial
 from operator import attrgetter
@@ -115,38 +115,6 @@ def _is_own(code: object) -> bool:
 
 
 # Rotating files
-
-_shared_files: Final[set[str]] = set()
-
-
-def find_rotating_files() -> list[str]:
-    """Return the files that this process rotates with the standard handlers, which are only safe in one process."""
-    if (standard := sys.modules.get("logging.handlers")) is None:
-        return []
-    handlers = [reference() for reference in vars(logging)["_handlerList"]]  # Includes those of a `QueueListener`.
-    for logger in (logging.root, *logging.root.manager.loggerDict.values()):  # `dictConfig` empties that list.
-        handlers += getattr(logger, "handlers", ())
-    files = set()
-    for handler in handlers:
-        is_timed = isinstance(handler, standard.TimedRotatingFileHandler)
-        is_sized = isinstance(handler, standard.RotatingFileHandler) and handler.maxBytes and handler.backupCount
-        has_lock = any(base.__module__ == "concurrent_log_handler" for base in type(handler).__mro__)
-        if (is_timed or is_sized) and not has_lock:
-            files.add(handler.baseFilename)
-    return sorted(files)
-
-
-def warn_about_shared_files(files: Iterable[str]) -> None:
-    """Warn once for each file that more than one process rotates."""
-    for file in sorted(set(files) - _shared_files):
-        _shared_files.add(file)
-        logging.getLogger("echomq.worker").warning(
-            "Several processes now write to %s, and each rotates the file on its own, which loses log lines."
-            " Log to the console, or replace the rotating handler with logging.handlers.WatchedFileHandler and"
-            " rotate the file with logrotate.",
-            file,
-        )
-
 
 _rotation: Final = threading.local()
 

@@ -177,8 +177,6 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     """Whether a subprocess of the task ended during a failed attempt, which a shutdown signal may have caused."""
     cpu_time: float | None = None
     """The CPU seconds that the process, and the programs that it has waited for, used during the attempt."""
-    rotating_files: tuple[str, ...] = ()
-    """After a `LoadRequest`, the log files that the process rotates."""
     kept: tuple[str, ...] | None = None
     """The names of the outcome hooks that the process has, if it has kept the attempt and expects a `HookRequest`."""
     items: "list[RunResult] | None" = None

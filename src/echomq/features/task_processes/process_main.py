@@ -30,7 +30,7 @@ from echomq.engine.session.session import keep_sessions_open
 from echomq.engine.worker.attempt.outcome import BuryAction
 from echomq.engine.worker.job import CURRENT_JOB
 from echomq.engine.worker.log import log_stack
-from echomq.engine.worker.log_delivery import find_rotating_files, guard_streams
+from echomq.engine.worker.log_delivery import guard_streams
 from echomq.engine.worker.stats import TRIM_THRESHOLD_BYTES, allocated_bytes, trim_memory
 from echomq.engine.worker.tracebacks import format_thread_stack
 from echomq.errors import InvalidResultError
@@ -226,7 +226,7 @@ def _load_task(request: LoadRequest, tasks: TaskCache) -> RunResult:
             return RunResult(request.run_id, is_missing=True)
     except BaseException as error:
         return RunResult(request.run_id, error=capture_error(error))
-    return RunResult(request.run_id, rotating_files=tuple(find_rotating_files()))
+    return RunResult(request.run_id)
 
 
 def _run_setup_hook() -> None:
