@@ -67,20 +67,20 @@ class ProcessDemand:
         self._tasks[task.name] = task
         self._classify()
 
-    def limit(self) -> int:
-        """Return how many jobs may be claimed."""
+    def limit(self, wanted: int) -> int:
+        """Return how many of the `wanted` jobs may be claimed. If that is fewer, `notify` reports an increase."""
         # The last job under `max_jobs` must be able to start, because the worker will claim no other in its place.
         may_wait = self._job_limit is None or self._job_limit.remaining > 1
         has_backlog = not self._queue.fetch.is_idle
-        limit = self._count_free(
-            looks_ahead=may_wait and self._slots.should_look_ahead(self),
-            may_prefetch=has_backlog and self._slots.prefetch.is_enabled,
-            is_prefetching=self._slots.is_prefetching(),
-        )
-        if limit == sys.maxsize:
-            return limit
-        self._is_short = True
-        return limit + self._count_extra() if has_backlog and may_wait else limit
+        limit = self._count_extra() if has_backlog and may_wait else 0
+        if limit < wanted:
+            limit += self._count_free(
+                looks_ahead=may_wait and self._slots.should_look_ahead(self),
+                may_prefetch=has_backlog and self._slots.prefetch.is_enabled,
+                is_prefetching=self._slots.is_prefetching(),
+            )
+            self._is_short |= limit < wanted
+        return min(limit, wanted)
 
     def has_free_process(self) -> bool:
         """Return whether the queue's next job is likely to start at once. Thread-safe."""

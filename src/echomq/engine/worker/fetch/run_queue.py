@@ -398,9 +398,10 @@ class RunQueue:
     def _limit(self, free_slots: int) -> int:
         """Reduce a number of free slots to what the batcher, the acknowledgements and the processes allow."""
         free = min(free_slots - len(self.batcher.preparing), self._ack_capacity())
-        if self.demand.resource is None or (free <= 0 and not self.slots.is_shared):
+        if self.demand.resource is None or free <= 0:
             return free
-        limit = max(0, self.demand.limit() - self._held.count)  # A successor may need the process as well as the slot.
+        held = self._held.count  # A successor may need the process as well as the slot.
+        limit = max(0, self.demand.limit(free + held) - held)
         if limit and self.batcher.task_names:  # One process is enough for a whole batch.
             limit = max(limit, self.batcher.remaining_capacity)
         # An idle queue keeps waiting for jobs. If one arrives, `QueueSlots.is_full` makes the queue ask for a share.

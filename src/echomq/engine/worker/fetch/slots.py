@@ -73,8 +73,8 @@ class Demand(Protocol):
     def unidentified(self) -> int:
         """The claimed jobs that may yet turn out to need the resource."""
 
-    def limit(self) -> int:
-        """Return how many more jobs the resource allows the queue to claim."""
+    def limit(self, wanted: int) -> int:
+        """Return how many of the `wanted` jobs the resource allows the queue to claim."""
 
 
 @dataclass(slots=True, eq=False)
@@ -306,7 +306,7 @@ class SlotPool:
         shares = self._divide(free, times)
         short: dict[object, dict[str, int]] = {}
         for name in times:
-            if (demands := self.queues[name].demands) and (limit := min(each.limit() for each in demands)) < free:
+            if (demands := self.queues[name].demands) and (limit := min(each.limit(free) for each in demands)) < free:
                 short.setdefault(demands[0].resource, {})[name] = limit
         for limits in short.values():
             unidentified = {name: sum(each.unidentified for each in self.queues[name].demands) for name in limits}
@@ -445,7 +445,7 @@ class QueueSlots:
         state = self._state
         if state.is_backlogged:
             return False
-        return self._pool.free <= 0 or state.running >= state.cap or not all(each.limit() for each in state.demands)
+        return self._pool.free <= 0 or state.running >= state.cap or not all(each.limit(1) for each in state.demands)
 
     @property
     def is_backlogged(self) -> bool:
