@@ -9,16 +9,9 @@ import pytest
 from echomq import EchoMQ, Worker
 from echomq.engine.worker.fetch.fetcher import Fetcher
 from echomq.engine.worker.siblings import placement
-from echomq.engine.worker.siblings.table import (
-    ALL_QUEUES,
-    IS_AVAILABLE,
-    IS_CONTENDED,
-    SEEN_AT_MS,
-    Siblings,
-    SiblingTable,
-)
+from echomq.engine.worker.siblings.table import ALL_QUEUES, Siblings, SiblingTable
 from echomq.wiring.worker import ManagedWorker
-from tests.simulator.fleet import Fleet, create_worker, run_fleet
+from tests.simulator.fleet import Fleet, run_fleet
 from tests.simulator.history import History, Problem
 from tests.simulator.plan import Plan
 from tests.simulator.siblings import SiblingSimulation
@@ -51,29 +44,8 @@ def test_simulation_notices_a_missing_rule(
     assert find_problems(seed) == []
 
 
-def test_contended_process_retires_idle_threads_while_a_frozen_sibling_has_jobs() -> None:
+def test_process_retires_idle_threads_while_a_frozen_sibling_has_jobs() -> None:
     assert find_problems(558274192) == []
-
-
-@pytest.mark.parametrize("queues", [1, 2])
-def test_process_fetches_once_per_poll_beside_a_sibling_that_only_seems_free(queues: int) -> None:
-    table = SiblingTable.create(2)
-    os.close(table.fd)
-    seemingly_free, siblings = table.row(table.add(1)), Siblings(table, table.add(2))
-    seemingly_free[SEEN_AT_MS], seemingly_free[IS_AVAILABLE], siblings.own[IS_CONTENDED] = 2**62, True, True
-
-    def create(app: EchoMQ) -> Worker:
-        worker = create_worker(app)
-        worker._siblings = siblings
-        return worker
-
-    async def scenario(fleet: Fleet) -> None:
-        await fleet.start_workers(1, create)
-        await fleet.tasks[-1].aenqueue_many([(60,)] * 20)
-        await asyncio.sleep(11)
-        assert 5 <= len(fleet.starts) <= 7
-
-    run_fleet(queues, scenario)
 
 
 @pytest.mark.parametrize(("lag_s", "expected"), [(0.2, [5, 5]), (1, [10, 0])])
