@@ -93,7 +93,7 @@ class SiblingSimulation:
             with self._record_job(queue, number):
                 await asyncio.sleep(seconds)
 
-        @app.task(name="sync", queue="a")
+        @app.task(name="sync", queue="a", executor="thread")
         def run_sync(queue: str, number: int, seconds: float) -> None:
             with self._record_job(queue, number):
                 SYSTEM_CLOCK.sleep(seconds)
