@@ -13,8 +13,8 @@ import psutil
 import pytest
 
 from echomq import JobState
-from echomq.features.task_processes.subprocesses import allowed_cpus, available_cpus
-from tests.faults.runtime.helpers import ROOT, WorkerCommand, children_of, pid_in, start_worker
+from echomq.features.task_processes.subprocesses import allowed_cpus
+from tests.faults.runtime.helpers import ROOT, WorkerCommand, children_of, pid_in, start_worker, task_processes_of
 from tests.support.servers import RealServer
 
 pytestmark = pytest.mark.slow
@@ -38,6 +38,12 @@ NO_STATISTICS = """
 def fail(*args, **kwargs):
     raise IndexError
 psutil.Process = psutil.pids = psutil.cpu_times = fail
+"""
+COMPUTES = """
+import types
+from echomq.features.task_processes import scaling
+scaling.LONG_JOB_S = 600
+time = types.SimpleNamespace(sleep=lambda _: None)
 """
 FAILING_LIFESPAN = """
 @app.lifespan
@@ -91,19 +97,18 @@ def project(tmp_path: Path, server: RealServer, shop: ModuleType) -> Project:
 
 
 @pytest.mark.skipif(shutil.which("taskset") is None, reason="needs taskset")
-async def test_default_is_one_worker_process_and_one_task_process_per_cpu(project: Project) -> None:
-    project.write(executor="process")
-    count = min(2, available_cpus())
+async def test_task_processes_that_compute_are_limited_by_the_affinity_mask(project: Project) -> None:
+    project.write(COMPUTES, executor="process")
     async with start_worker(
         project.url,
         app="placed:app",
         cwd=project.folder,
-        wrapper=("taskset", "-c", ",".join(map(str, sorted(allowed_cpus())[:count]))),
+        wrapper=("taskset", "-c", str(min(allowed_cpus()))),
         ECHOMQ_PROCESSES="",
         ECHOMQ_PROCESS_POOL_SIZE="",
     ) as worker:
-        await worker.wait_for_log(") started")
-        assert [len(children_of(pid)) for pid in children_of(worker.pid)] == [count]
+        await project.greet.aenqueue_many([("slow",)] * 2)
+        await worker.wait_for_log("limited to 1 of 10")
 
 
 @pytest.mark.parametrize(("flag", "is_kept"), [("--processes=1", True), ("--reload", False)])
@@ -168,8 +173,8 @@ async def test_process_tasks_run_after_their_folder_is_deleted(project: Project,
         project.folder.unlink()
         project.folder.symlink_to(tmp_path / release)
         project.write(executor="process")
-        os.kill(children_of(children_of(worker.pid)[0])[0], signal.SIGKILL)
-        assert f"in {tmp_path / release} with" in await project.run(worker, "Ada")
+        os.kill(task_processes_of(worker.pid)[0], signal.SIGKILL)
+        assert (await project.run(worker, "Ada")).endswith(f"in {tmp_path / release}")
 
 
 @pytest.mark.parametrize("is_recreated", [False, pytest.param(True, marks=pytest.mark.extended)])

@@ -20,13 +20,13 @@ def burn() -> None:
         pass
 
 
-@app.task(name="computes")
+@app.task(name="computes", executor="thread")
 def computes() -> None:
     burn()
     _HAS_COMPUTED.set()
 
 
-@app.task(name="sleeps")
+@app.task(name="sleeps", executor="thread")
 def sleeps() -> None:
     _HAS_COMPUTED.wait()  # The process uses the CPU in the meantime, but this thread does not.
 

@@ -15,8 +15,14 @@ import psutil
 import pytest
 
 from echomq import JobFailedError
-from echomq.features.task_processes.subprocesses import available_cpus
-from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, children_of, parse_report, pid_in, start_worker
+from tests.faults.runtime.helpers import (
+    WAIT_TIMEOUT_S,
+    children_of,
+    parse_report,
+    pid_in,
+    start_worker,
+    task_processes_of,
+)
 from tests.support.servers import RealServer
 from tests.unit.features.task_processes.pool_helpers import wait_for_exit
 
@@ -35,12 +41,12 @@ class TestStart:
         gate, job = tmp_path / "gate", await tasks.is_forked.aenqueue()
         flags = ("--process-pool-size", "100", "--concurrency", "2")
         async with start_worker(server.url, *flags, app=APP, AT_IMPORT="gate", FILE=str(gate)) as worker:
-            await worker.wait_for_output("importing", times=2)
+            await worker.wait_for_output("importing")
             assert not any(") started" in line for line in worker.log)
             assert {each.state for each in await tasks.app.ainspector().workers()} <= {"starting"}
             gate.touch()
             assert await job.aresult(timeout=WAIT_TIMEOUT_S) is False
-            assert len(psutil.Process(worker.pid).children(recursive=True)) == 3
+            assert len(task_processes_of(worker.pid)) == 1
 
     async def test_stop_does_not_wait_for_the_imports(self, server: RealServer, tmp_path: Path) -> None:
         async with start_worker(server.url, app=APP, AT_IMPORT="gate", FILE=str(tmp_path / "gate")) as worker:
@@ -54,16 +60,14 @@ class TestStart:
     ) -> None:
         async with start_worker(server.url, "--queues", "threads", app=APP) as worker:
             await worker.wait_for_log(") started")
-            assert len(psutil.Process(worker.pid).children(recursive=True)) == 1
+            assert task_processes_of(worker.pid) == []
             job = await tasks.is_forked.options(queue="threads").aenqueue()
             assert await job.aresult(timeout=WAIT_TIMEOUT_S) is False
 
-    async def test_worker_processes_divide_the_cpus(self, server: RealServer) -> None:
+    async def test_each_worker_process_starts_with_one(self, server: RealServer) -> None:
         async with start_worker(server.url, "--processes", "2", app=APP, ECHOMQ_PROCESS_POOL_SIZE="") as worker:
             await worker.wait_for_log(") started", times=2)
-            counts = [len(psutil.Process(pid).children()) for pid in children_of(worker.pid)]
-        assert sum(counts) == min(10, max(2, available_cpus()))
-        assert max(counts) - min(counts) <= 1
+            assert [len(task_processes_of(pid)) for pid in children_of(worker.pid)] == [1, 1]
 
     async def test_import_that_only_works_once_fails_the_startup(self, server: RealServer) -> None:
         async with start_worker(server.url, app=APP, AT_IMPORT="port", NAME=uuid.uuid4().hex) as worker:
@@ -81,7 +85,6 @@ class TestStart:
             await worker.wait_for_log("Failed to start a task process")
             with pytest.raises(JobFailedError, match="the database is down"):
                 await (await tasks.compute.options(max_attempts=1).aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
-            await worker.wait_for_log("Failed to start a task process", times=2)
             broken.unlink()
             await (await tasks.compute.options(max_attempts=1).aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
 
@@ -153,12 +156,12 @@ class TestExit:
 
 class TestMemory:
     @pytest.mark.parametrize(
-        ("flags", "added_mib"), [((), range(200, 400)), (("--preload",), range(100))], ids=["fresh", "preload"]
+        ("flags", "added_mib"), [((), range(100, 200)), (("--preload",), range(100))], ids=["fresh", "preload"]
     )
     async def test_report_counts_each_copy_of_a_model(
         self, server: RealServer, tasks: ModuleType, flags: tuple[str, ...], added_mib: range
     ) -> None:
-        async with start_worker(server.url, *flags, "--process-pool-size", "2", app=APP, AT_IMPORT="memory") as worker:
+        async with start_worker(server.url, *flags, app=APP, AT_IMPORT="memory") as worker:
             await worker.wait_for_log(") started")
             workers = tasks.app.ainspector().workers
             while not (reports := [each for each in await workers() if each.state == "running"]):  # noqa: ASYNC110

@@ -1,5 +1,6 @@
 """Tasks with a timeout that use NumPy, XGBoost and onnxruntime. They need the `models` dependency group."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from importlib.util import find_spec
 from typing import Any
@@ -23,12 +24,12 @@ async def app(server: RealServer) -> AsyncIterator[EchoMQ]:
         yield app
 
 
-async def run_jobs(app: EchoMQ, name: str) -> set[int]:
-    """Run 20 jobs, check their results and return the processes that ran them."""
-    jobs = await app.task_by_name(name, queue=name).aenqueue_many([()] * 20)
+async def run_jobs(app: EchoMQ, name: str, count: int = 20) -> set[int]:
+    """Run jobs, check their results and return the processes that ran them."""
+    jobs = await app.task_by_name(name, queue=name).aenqueue_many([()] * count)
     results: list[Any] = [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs]
     assert {(result["xgboost"], result["onnx"]) for result in results} == {(7, 28)}
-    assert len({result["random"] for result in results}) == 20
+    assert len({result["random"] for result in results}) == count
     return {result["pid"] for result in results}
 
 
@@ -45,4 +46,7 @@ async def test_timeout_leaves_one_copy_of_the_models(server: RealServer, app: Ec
 async def test_task_processes_have_working_models_and_their_own_random_numbers(server: RealServer, app: EchoMQ) -> None:
     async with start_worker(server.url, "--process-pool-size", "2", app=APP) as worker:
         await worker.wait_for_log(") started")
-        assert len(await run_jobs(app, "processes")) == 2
+        pids: set[int] = set()
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while len(pids) < 2:  # The second process starts once jobs keep waiting.
+                pids |= await run_jobs(app, "processes", count=200)

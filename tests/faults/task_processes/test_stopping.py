@@ -106,7 +106,8 @@ async def test_every_cell_of_the_guides_table(
         assert (await job.astatus()).state == state, kind
         if state == "completed":
             continue
-        assert (await read_row(tasks, job)).uncounted == ("used no attempt" in row[-1])
+        stored = await read_row(tasks, job)  # The job may have been claimed and released while its process started.
+        assert stored.uncounted - stored.unstarted_claims == ("used no attempt" in row[-1])
 
 
 async def test_process_is_killed_after_its_cancel_timeout(

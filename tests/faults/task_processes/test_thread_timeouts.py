@@ -1,4 +1,4 @@
-"""Under `echomq worker`, a timeout leaves a sync task where it is, and stops it there."""
+"""Under `echomq worker`, a timeout leaves a task with `executor="thread"` where it is, and stops it there."""
 
 from importlib.util import find_spec
 from pathlib import Path

@@ -16,7 +16,8 @@ from pathlib import Path
 
 from echomq import BatchItem, Context, EchoMQ
 
-app = EchoMQ(task_defaults={"timeout": float(os.environ.get("TIMEOUT", "0")) or None, "backoff": 0})
+_TIMEOUT = float(os.environ.get("TIMEOUT", "0")) or None
+app = EchoMQ(task_defaults={"executor": "thread", "timeout": _TIMEOUT, "backoff": 0})
 
 if (import_gate := os.environ.get("IMPORT_GATE")) is not None:  # The import is slow for as long as this file exists.
     os.write(1, b"importing\n")
