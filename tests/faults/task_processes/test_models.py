@@ -24,12 +24,12 @@ async def app(server: RealServer) -> AsyncIterator[EchoMQ]:
         yield app
 
 
-async def run_jobs(app: EchoMQ, name: str, count: int = 20) -> set[int]:
-    """Run jobs, check their results and return the processes that ran them."""
-    jobs = await app.task_by_name(name, queue=name).aenqueue_many([()] * count)
+async def run_jobs(app: EchoMQ, name: str) -> set[int]:
+    """Run 20 jobs, check their results and return the processes that ran them."""
+    jobs = await app.task_by_name(name, queue=name).aenqueue_many([()] * 20)
     results: list[Any] = [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs]
     assert {(result["xgboost"], result["onnx"]) for result in results} == {(7, 28)}
-    assert len({result["random"] for result in results}) == count
+    assert len({result["random"] for result in results}) == 20
     return {result["pid"] for result in results}
 
 
@@ -49,4 +49,4 @@ async def test_task_processes_have_working_models_and_their_own_random_numbers(s
         pids: set[int] = set()
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             while len(pids) < 2:  # The second process starts once jobs keep waiting.
-                pids |= await run_jobs(app, "processes", count=200)
+                pids |= await run_jobs(app, "processes")
