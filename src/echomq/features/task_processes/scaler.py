@@ -33,6 +33,8 @@ _SAMPLE_INTERVAL_S: Final = 0.025
 _SAMPLES_BEFORE_GROWTH: Final = 5
 """Jobs have kept waiting when this many more samples have found some in the line than have found none."""
 _SAMPLES_BETWEEN_STEPS: Final = 2
+_SHORT_JOBS_PER_PROCESS: Final = 4
+"""How many short jobs may wait for each process of a pool that does not grow. That is at most 80 ms of work."""
 _MAX_BYTES_GAINED_PER_S: Final = 20 * MIB
 _MEMORY_INTERVAL_S: Final = 1.0
 _MAX_MEASUREMENT_AGE_S: Final = 10.0
@@ -155,7 +157,10 @@ class Scaler:
         """Return how many jobs to claim beyond the `ready` processes. Those jobs show whether the pool should grow."""
         if self.cap is None:
             return scaling.GROWTH_FACTOR * ready
-        return ready if has_short_jobs else int(not self._is_full)
+        if not has_short_jobs:
+            return int(not self._is_full)
+        # Let the line run low before it is filled again, so that one fetch claims several jobs.
+        return _SHORT_JOBS_PER_PROCESS * ready if len(self._pool.waiting_tasks) <= ready else 0
 
     def add(self, process: TaskProcess) -> None:
         """Begin to watch a process that has become ready."""
