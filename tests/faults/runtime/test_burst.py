@@ -5,7 +5,7 @@ from types import ModuleType
 
 import pytest
 
-from tests.faults.runtime.helpers import parse_report, start_signalled_worker, start_worker
+from tests.faults.runtime.helpers import parse_report, start_default_worker, start_signalled_worker
 from tests.support.servers import RealServer, built_module, valkey_server
 
 pytestmark = pytest.mark.slow
@@ -29,7 +29,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[RealServer]:
 async def test_exits_after_last_job(server: RealServer, shop: ModuleType, queues: str) -> None:
     """The final long poll must end even though no event wakes it."""
     await shop.greet.aenqueue("first")
-    async with start_worker(server.url, *JSON_LOGS, "--burst", "--queues", queues) as worker:
+    async with start_default_worker(server.url, *JSON_LOGS, "--burst", "--queues", queues) as worker:
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert (report["reason"], report["counts"]["completed"]) == ("no jobs left", 1)
@@ -41,7 +41,7 @@ async def test_ignores_paused_queues_and_future_jobs(server: RealServer, shop: M
     await shop.noop.aenqueue()
     await shop.greet.aenqueue("now")
     await shop.greet.options(delay=3_600).aenqueue("later")
-    async with start_worker(server.url, *JSON_LOGS, "--burst") as worker:
+    async with start_default_worker(server.url, *JSON_LOGS, "--burst") as worker:
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert (report["reason"], report["counts"]["completed"]) == ("2 jobs left: 1 paused, 1 scheduled for later", 1)
@@ -53,7 +53,7 @@ async def test_ignores_paused_queues_and_future_jobs(server: RealServer, shop: M
 async def test_waits_for_jobs_that_limits_hold_back(server: RealServer, shop: ModuleType) -> None:
     await shop.app.alanes("mail").set_limits("slow", rate="1/500ms")
     await shop.greet.options(lane="slow").aenqueue_many([("a",), ("b",), ("c",)])
-    async with start_worker(server.url, *JSON_LOGS, "--burst") as worker:
+    async with start_default_worker(server.url, *JSON_LOGS, "--burst") as worker:
         report = parse_report(await worker.wait_for_output("stopped"))
     assert (report["reason"], report["counts"]["completed"]) == ("no jobs left", 3)
 
@@ -66,7 +66,7 @@ async def test_runs_jobs_enqueued_by_other_jobs(server: RealServer, shop: Module
     await shop.greet.options(delay=3_600).aenqueue("later")
     for number in range(20):
         await shop.greet.options(lane=f"l{number % 3}").aenqueue(str(number))
-    async with start_worker(server.url, *JSON_LOGS, "--burst") as worker:
+    async with start_default_worker(server.url, *JSON_LOGS, "--burst") as worker:
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 0
     assert report["left"] == {"scheduled": 63 - report["counts"]["completed"]}
@@ -87,7 +87,7 @@ async def test_continues_after_a_task_exits_its_process(server: RealServer, sign
 async def test_exits_when_no_job_is_ready(server: RealServer, shop: ModuleType) -> None:
     await shop.app.ajobs("bills").pause()
     await shop.noop.aenqueue()
-    async with start_worker(server.url, *JSON_LOGS, "--burst") as worker:
+    async with start_default_worker(server.url, *JSON_LOGS, "--burst") as worker:
         assert await worker.exit_code() == 0
     assert parse_report(worker.out[-1])["counts"]["claimed"] == 0
 
@@ -96,7 +96,7 @@ async def test_exits_when_no_job_is_ready(server: RealServer, shop: ModuleType) 
 async def test_supervisor_exits_after_all_processes_finish(server: RealServer, shop: ModuleType) -> None:
     for number in range(50):
         await shop.greet.aenqueue(str(number))
-    async with start_worker(server.url, *TWO_PROCESSES, "--burst") as worker:
+    async with start_default_worker(server.url, *TWO_PROCESSES, "--burst") as worker:
         assert await worker.exit_code() == 0
     assert worker.out[-1].startswith("Worker stopped (no jobs left): 50 completed")
     assert sum(line.startswith("Worker stopped") for line in worker.out) == 1

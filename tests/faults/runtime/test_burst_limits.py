@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.faults.runtime.helpers import WorkerCommand, parse_report, start_worker
+from tests.faults.runtime.helpers import WorkerCommand, parse_report, start_default_worker
 from tests.support.servers import RealServer
 
 pytestmark = pytest.mark.slow
@@ -23,7 +23,7 @@ def extended(*values: object) -> Any:
 
 
 def start_burst(server: RealServer, *flags: str) -> AbstractAsyncContextManager[WorkerCommand]:
-    return start_worker(server.url, "--burst", "--log-format", "json", *flags, app=APP)
+    return start_default_worker(server.url, "--burst", "--log-format", "json", *flags, app=APP)
 
 
 async def finish(worker: WorkerCommand) -> tuple[int, dict[str, int]]:
@@ -86,7 +86,7 @@ async def test_waits_for_a_slot_that_another_worker_holds(
     if limit:
         await limited.app.ajobs("default").set_limits(**{limit: 1})
     await getattr(limited, task).options(lane="a").aenqueue_many([(str(gate),)] * 3)
-    async with start_worker(server.url, app=APP) as other:
+    async with start_default_worker(server.url, app=APP) as other:
         await other.wait_for_output("holding")
         other.signal(signal.SIGTSTP)  # It finishes its job without a deadline, and starts no other.
         async with start_burst(server) as worker:
@@ -135,7 +135,7 @@ async def test_does_not_wait_for_the_pace_of_a_daily_quota(server: RealServer, l
 @pytest.mark.extended
 async def test_does_not_wait_for_unrelated_running_jobs(server: RealServer, limited: ModuleType, gate: Path) -> None:
     await limited.hold.aenqueue(str(gate))
-    async with start_worker(server.url, app=APP) as other:
+    async with start_default_worker(server.url, app=APP) as other:
         await other.wait_for_output("holding")
         await limited.ordered.aenqueue_many([("dies",)] * 2)
         async with start_burst(server) as worker:

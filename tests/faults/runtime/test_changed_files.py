@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -175,3 +176,19 @@ async def test_link_on_the_import_path_is_switched(project: Project) -> None:
         link.unlink()
         link.symlink_to("two")
         assert {release for release, _ in await project.run(3)} == {"one"}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("deployment", ["deleted", "moved"])
+async def test_folder_is_replaced_by_another_release(project: Project, tmp_path: Path, deployment: str) -> None:
+    project.folder = tmp_path / "project"
+    project.folder.mkdir()
+    project.write("one")
+    async with project.start("--max-jobs-per-child=1") as worker:
+        old = project.folder.rename(tmp_path / "old")
+        if deployment == "deleted":
+            shutil.rmtree(old)
+        project.folder.mkdir()
+        project.write("two")
+        assert {release for release, _ in await project.run(3)} == {"one"}
+        await worker.wait_for_log(CHANGED)

@@ -15,7 +15,7 @@ from echomq import EchoMQ
 from echomq.dashboard import Dashboard
 from echomq.features.admin.workers.activity import WorkerInfo
 from echomq.features.admin.workers.control import ControlOutcome
-from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, start_signalled_worker, start_worker
+from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, start_default_worker, start_signalled_worker
 from tests.support.cli import cli
 from tests.support.connection import execute
 from tests.support.servers import RealServer
@@ -89,7 +89,7 @@ async def test_state_outlasts_a_disconnect_an_empty_server_and_a_crash(
 
 def start_two(server: RealServer, *flags: str, **environ: Any) -> AbstractAsyncContextManager[WorkerCommand]:
     flags = ("--processes=2", "--queues=default,bulk", "--report-interval=0.2", *flags)
-    return start_worker(server.url, *flags, app="tests.faults.runtime.spread:app", **environ)
+    return start_default_worker(server.url, *flags, app="tests.faults.runtime.spread:app", **environ)
 
 
 async def test_request_to_one_process_applies_to_the_command(

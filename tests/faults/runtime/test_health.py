@@ -16,7 +16,7 @@ from tests.faults.runtime.helpers import (
     children_of,
     get,
     health_port,
-    start_worker,
+    start_default_worker,
     wait_for_status,
 )
 from tests.support.servers import RealServer, valkey_server
@@ -35,7 +35,7 @@ async def private_server() -> AsyncIterator[RealServer]:
 async def test_reports_port_in_use(server: RealServer) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = str(listener.getsockname()[1])
-        async with start_worker(server.url, "--health-port", port) as worker:
+        async with start_default_worker(server.url, "--health-port", port) as worker:
             assert await worker.exit_code() == 1
     assert len(worker.log) == 1
     assert worker.log[0].startswith(f"echomq: cannot bind --health-port {port}: ")
@@ -44,7 +44,7 @@ async def test_reports_port_in_use(server: RealServer) -> None:
 
 @pytest.mark.parametrize("processes", ["1", "2"])
 async def test_server_outage_fails_readiness_but_not_liveness(private_server: RealServer, processes: str) -> None:
-    async with start_worker(private_server.url, *HEALTH_FLAGS, "--processes", processes) as worker:
+    async with start_default_worker(private_server.url, *HEALTH_FLAGS, "--processes", processes) as worker:
         port = await health_port(worker)
         async with asyncio.timeout(WAIT_TIMEOUT_S):  # The probe passes with one ready process; wait for all of them.
             body = await wait_for_status(port, "/ready", 200)
@@ -63,7 +63,7 @@ async def test_server_outage_fails_readiness_but_not_liveness(private_server: Re
 
 async def test_busy_worker_is_healthy_and_reports_statistics(server: RealServer, shop: ModuleType) -> None:
     await shop.wait.aenqueue()
-    async with start_worker(server.url, *HEALTH_FLAGS, "--concurrency", "1", "--queues", "mail") as worker:
+    async with start_default_worker(server.url, *HEALTH_FLAGS, "--concurrency", "1", "--queues", "mail") as worker:
         port = await health_port(worker)
         await worker.wait_for_output("waiting")
         assert (await get(port, "/ready"))[0] == 200
@@ -76,7 +76,7 @@ async def test_busy_worker_is_healthy_and_reports_statistics(server: RealServer,
 
 async def test_blocked_event_loop_fails_liveness(server: RealServer, shop: ModuleType) -> None:
     await shop.block.aenqueue(60.0)
-    async with start_worker(server.url, *HEALTH_FLAGS, "--processes", "2", "--queues", "mail") as worker:
+    async with start_default_worker(server.url, *HEALTH_FLAGS, "--processes", "2", "--queues", "mail") as worker:
         port = await health_port(worker)
         await worker.wait_for_output("blocking")
         body = await wait_for_status(port, "/live", 503)
@@ -87,7 +87,7 @@ async def test_blocked_event_loop_fails_liveness(server: RealServer, shop: Modul
 
 @pytest.mark.smoke
 async def test_survives_malformed_requests(server: RealServer, shop: ModuleType) -> None:
-    async with start_worker(server.url, *HEALTH_FLAGS) as worker:
+    async with start_default_worker(server.url, *HEALTH_FLAGS) as worker:
         port = await health_port(worker)
         for request in (b"x" * 100_000, b"\r\n\r\n" * 3, b"GET"):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -104,7 +104,7 @@ async def test_survives_malformed_requests(server: RealServer, shop: ModuleType)
 async def test_worker_starts_while_server_is_down_and_becomes_ready_later() -> None:
     with valkey_server() as server:
         server.stop()
-        async with start_worker(server.url, *HEALTH_FLAGS) as worker:
+        async with start_default_worker(server.url, *HEALTH_FLAGS) as worker:
             port = await health_port(worker)
             await worker.wait_for_log("will connect later")
             await wait_for_status(port, "/live", 200)
@@ -119,7 +119,7 @@ async def test_unlimited_shutdown_stays_alive_and_renews_leases_until_a_second_c
 ) -> None:
     job, jobs = await shop.wait.aenqueue(), shop.app.ajobs("mail")
     flags = ("--health-port", "0", "--health-stall", "5", "--lease", "6", "--processes", processes)
-    async with start_worker(server.url, *flags, "--shutdown-timeout", "none") as worker:
+    async with start_default_worker(server.url, *flags, "--shutdown-timeout", "none") as worker:
         port = await health_port(worker)
         await worker.wait_for_output("waiting")
         worker.signal_tree(signal.SIGTERM)

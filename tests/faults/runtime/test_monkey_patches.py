@@ -3,7 +3,7 @@
 import pytest
 
 from echomq import EchoMQ
-from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, start_worker
+from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, start_default_worker
 from tests.support.servers import RealServer
 from tests.support.subprocesses import run_python
 
@@ -48,7 +48,7 @@ for start in (worker.run, worker.__enter__):
     ],
 )
 async def test_command_exits_with_the_reason(server: RealServer, place: str, code: str, flags: tuple[str, ...]) -> None:
-    async with start_worker(server.url, *flags, app=APP, **{place: code}) as worker:  # type: ignore[arg-type]
+    async with start_default_worker(server.url, *flags, app=APP, **{place: code}) as worker:  # type: ignore[arg-type]
         assert await worker.exit_code() == 2
     library = "gevent" if "gevent" in code else "eventlet"
     assert sum(f"{library} has monkey-patched" in line for line in worker.log) == 1
@@ -56,7 +56,7 @@ async def test_command_exits_with_the_reason(server: RealServer, place: str, cod
 
 async def test_imports_and_harmless_patches_are_accepted(server: RealServer) -> None:
     code = "import eventlet, gevent.monkey as m; m.patch_time(); m.patch_dns(); eventlet.monkey_patch(psycopg=True)"
-    async with EchoMQ(server.url) as app, start_worker(server.url, app=APP, AT_IMPORT=code):
+    async with EchoMQ(server.url) as app, start_default_worker(server.url, app=APP, AT_IMPORT=code):
         job = await app.task_by_name("double").aenqueue(2)
         assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 4
 

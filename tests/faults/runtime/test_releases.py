@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ
-from tests.faults.runtime.helpers import start_worker
+from tests.faults.runtime.helpers import start_default_worker
 from tests.support.servers import RealServer
 
 pytestmark = pytest.mark.slow
@@ -79,7 +79,7 @@ async def test_new_processes_follow_the_link_and_running_ones_do_not(
 
     async with (
         app,
-        start_worker(
+        start_default_worker(
             server.url,
             app="released:app",
             cwd=current / "app",

@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from tests.faults.runtime.helpers import start_worker
+from tests.faults.runtime.helpers import start_default_worker
 from tests.support.servers import RealServer
 
 pytestmark = pytest.mark.slow
@@ -22,7 +22,7 @@ if hasattr(settings, "lifespan"):
     app.lifespan(settings.lifespan)
 
 @app.task(name="greet", queue="mail")
-async def greet(name: str) -> None:
+def greet(name: str) -> None:
     os.write(1, f"{settings.PREFIX} {name}\\n".encode())
 """
 
@@ -37,7 +37,7 @@ def settings(tmp_path: Path) -> Path:
 @pytest.mark.smoke
 async def test_restarts_when_module_changes(server: RealServer, shop: ModuleType, settings: Path) -> None:
     await asyncio.to_thread(settings.write_text, "PREFIX = 'hello'\n")
-    async with start_worker(
+    async with start_default_worker(
         server.url, "--reload", app="watched:app", cwd=settings.parent, PYTHONDONTWRITEBYTECODE=""
     ) as worker:
         await shop.greet.aenqueue("Ada")
@@ -66,7 +66,7 @@ async def test_waits_for_broken_code_to_be_fixed(
     server: RealServer, shop: ModuleType, settings: Path, source: str, error: str
 ) -> None:
     await asyncio.to_thread(settings.write_text, source)
-    async with start_worker(server.url, "--reload", app="watched:app", cwd=settings.parent) as worker:
+    async with start_default_worker(server.url, "--reload", app="watched:app", cwd=settings.parent) as worker:
         await worker.wait_for_log(error)
         await worker.wait_for_log("waiting for a code change")
 

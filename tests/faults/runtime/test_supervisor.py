@@ -10,7 +10,7 @@ from types import ModuleType
 import pytest
 
 from echomq.protocol import StoredState
-from tests.faults.runtime.helpers import WorkerCommand, children_of, parse_report, start_worker
+from tests.faults.runtime.helpers import WorkerCommand, children_of, parse_report, start_default_worker
 from tests.support.servers import RealServer
 
 pytestmark = pytest.mark.slow
@@ -35,7 +35,7 @@ async def wait_for_two_jobs(worker: WorkerCommand) -> set[int]:
 @pytest.mark.smoke
 async def test_forwards_signal_and_combines_reports(server: RealServer, shop: ModuleType) -> None:
     flags = ("--shutdown-timeout", "0.1", "--max-jobs", "1")  # Otherwise one process can run both jobs.
-    async with start_worker(server.url, *JSON_LOGS, *TWO_PROCESSES, *flags) as worker:
+    async with start_default_worker(server.url, *JSON_LOGS, *TWO_PROCESSES, *flags) as worker:
         jobs = [(await shop.wait.aenqueue()).job_id for _ in range(2)]
         pids = await wait_for_two_jobs(worker)
         worker.signal(signal.SIGTERM)
@@ -49,7 +49,7 @@ async def test_forwards_signal_and_combines_reports(server: RealServer, shop: Mo
 
 async def test_forwards_second_ctrl_c_as_immediate_stop(server: RealServer, shop: ModuleType) -> None:
     jobs = [(await shop.wait.aenqueue()).job_id for _ in range(2)]
-    async with start_worker(
+    async with start_default_worker(
         server.url, *JSON_LOGS, *TWO_PROCESSES, "--shutdown-timeout", "3600", "--lease", "300"
     ) as worker:
         await wait_for_two_jobs(worker)
@@ -62,7 +62,7 @@ async def test_forwards_second_ctrl_c_as_immediate_stop(server: RealServer, shop
 async def test_replaces_killed_process_and_retries_its_job(server: RealServer, shop: ModuleType) -> None:
     for _ in range(2):
         await shop.wait.aenqueue()
-    async with start_worker(server.url, *TWO_PROCESSES, "--shutdown-timeout", "0.1", "--lease", "1") as worker:
+    async with start_default_worker(server.url, *TWO_PROCESSES, "--shutdown-timeout", "0.1", "--lease", "1") as worker:
         pid = min(await wait_for_two_jobs(worker))
         os.kill(pid, signal.SIGKILL)
         assert "restarting" in await worker.wait_for_log(f"(pid {pid}) was killed by SIGKILL")
@@ -74,7 +74,9 @@ async def test_replaces_killed_process_and_retries_its_job(server: RealServer, s
 
 async def test_children_die_when_supervisor_is_killed(server: RealServer, shop: ModuleType) -> None:
     jobs = [(await shop.wait.aenqueue()).job_id for _ in range(2)]
-    async with start_worker(server.url, *TWO_PROCESSES, "--shutdown-timeout", "0.1", "--lease", "300") as worker:
+    async with start_default_worker(
+        server.url, *TWO_PROCESSES, "--shutdown-timeout", "0.1", "--lease", "300"
+    ) as worker:
         await wait_for_two_jobs(worker)
         worker.signal(signal.SIGKILL)
         assert await worker.exit_code() == -signal.SIGKILL  # Also waits for the children to close the pipes.
@@ -83,7 +85,7 @@ async def test_children_die_when_supervisor_is_killed(server: RealServer, shop: 
 
 
 async def test_usage_error_in_child_stops_supervisor(server: RealServer) -> None:
-    async with start_worker(server.url, "--processes", "2", app="no.such:app") as worker:
+    async with start_default_worker(server.url, "--processes", "2", app="no.such:app") as worker:
         assert await worker.exit_code() == 2
     assert any("no module named no" in line for line in worker.log)
 
@@ -91,7 +93,7 @@ async def test_usage_error_in_child_stops_supervisor(server: RealServer) -> None
 async def test_replaces_process_at_job_limit_without_delay(server: RealServer, shop: ModuleType) -> None:
     for number in range(6):
         await shop.greet.aenqueue(str(number))
-    async with start_worker(server.url, *TWO_PROCESSES, "--max-jobs", "2") as worker:
+    async with start_default_worker(server.url, *TWO_PROCESSES, "--max-jobs", "2") as worker:
         await worker.wait_for_output("hello", times=6)
         await worker.wait_for_output("job limit reached")
         worker.signal(signal.SIGTERM)
@@ -105,7 +107,7 @@ async def test_replaces_process_at_job_limit_without_delay(server: RealServer, s
 async def test_reaps_orphans_as_pid_1(server: RealServer, shop: ModuleType) -> None:
     job = (await shop.wait.aenqueue()).job_id
     await shop.spawn_orphan.aenqueue()
-    async with start_worker(
+    async with start_default_worker(
         server.url, "--shutdown-timeout", "0.1", "--log-level", "debug", wrapper=NEW_PID_NAMESPACE
     ) as worker:
         await worker.wait_for_output("waiting")
@@ -123,6 +125,6 @@ async def test_starts_with_the_variables_that_kubernetes_sets_for_services(serve
     for service in ("ECHOMQ", "ECHOMQ_METRICS", "ECHOMQ_HEALTH", "ECHOMQ_DASHBOARD"):
         links[f"{service}_PORT"] = links[f"{service}_PORT_9100_TCP"] = "tcp://10.0.0.7:9100"
         links |= {f"{service}_SERVICE_HOST": "10.0.0.7", f"{service}_SERVICE_PORT": "9100"}
-    async with start_worker(server.url, wrapper=("env", *map("=".join, links.items()))) as worker:
+    async with start_default_worker(server.url, wrapper=("env", *map("=".join, links.items()))) as worker:
         await worker.wait_for_log(") started")
     assert not [line for line in worker.log if "9100" in line]

@@ -5,7 +5,7 @@ import importlib
 import pytest
 
 from echomq.workflows import chain
-from tests.faults.runtime.helpers import start_worker
+from tests.faults.runtime.helpers import start_default_worker
 from tests.support.servers import RealServer
 
 MODULE = "tests.faults.runtime.workflow_tasks"
@@ -18,6 +18,8 @@ async def test_burst_finishes_a_workflow_of_process_tasks(server: RealServer, mo
     tasks = importlib.reload(importlib.import_module(MODULE))
     async with tasks.app:
         handle = await chain(tasks.square.node(2), tasks.sum_squares.node(), tasks.square.node()).aenqueue()
-        async with start_worker(server.url, "--burst", "--process-pool-size", "1", app=f"{MODULE}:app") as worker:
+        async with start_default_worker(
+            server.url, "--burst", "--process-pool-size", "1", app=f"{MODULE}:app"
+        ) as worker:
             assert await worker.exit_code() == 0
         assert await handle.aresult(0) == (0 + 1 + 4 + 9) ** 2

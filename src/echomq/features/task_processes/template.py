@@ -147,7 +147,7 @@ def _read_inherited() -> object:
             _read_status(_INHERITED_STATUS),
             Path("/proc/self/limits").read_bytes(),
             os.getpriority(os.PRIO_PROCESS, 0),
-            [(stat.st_dev, stat.st_ino) for stat in map(os.stat, (1, 2, "/"))],
+            [(stat.st_dev, stat.st_ino) for stat in (os.fstat(1), os.fstat(2), Path("/").stat())],
             {name: value for name, value in dict(os.environ).items() if name.startswith(_STARTUP_VARIABLES)},
         )
     except OSError:
