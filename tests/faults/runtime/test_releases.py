@@ -11,6 +11,7 @@ import pytest
 from echomq import EchoMQ
 from tests.faults.runtime.helpers import start_default_worker
 from tests.support.servers import RealServer
+from tests.support.workers import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -77,6 +78,9 @@ async def test_new_processes_follow_the_link_and_running_ones_do_not(
     def releases_of(paths: list[str]) -> set[str]:
         return {Path(path).relative_to(tmp_path).parts[0] for path in paths}
 
+    async def has_old_process_stopped_fetching() -> bool:
+        return any(each.state in ("draining", "stopping") for each in await app.ainspector().workers())
+
     async with (
         app,
         start_default_worker(
@@ -95,6 +99,7 @@ async def test_new_processes_follow_the_link_and_running_ones_do_not(
 
         worker.signal(signal.SIGUSR2)
         await worker.wait_for_log(") started", times=2)
+        await eventually(has_old_process_stopped_fetching)
         for job in (await in_thread.aenqueue(str(tmp_path)), await in_process.aenqueue()):
             assert releases_of(await job.aresult(60)) == {"2"}
         gate.touch()
