@@ -16,11 +16,15 @@ from pathlib import Path
 from typing import Any
 
 from echomq import BatchItem, Context, Depends, EchoMQ, Secret, Snooze, Task, current_job
+from echomq.features.task_processes import task_process
 from echomq.features.task_processes.ipc import IS_TASK_PROCESS
 from echomq.tasks import Middleware
 
 REGION: ContextVar[str] = ContextVar("region", default="unset")
 SETTINGS: dict[str, str] = {}
+
+if "PORTABLE_SLOW_EXIT" in os.environ:
+    vars(task_process)["GRACEFUL_EXIT_TIMEOUT_S"] = 0.5
 
 
 def say(text: str) -> None:
@@ -54,8 +58,9 @@ app = create_app()
 class Client:
     """An async client, whose methods only work on the event loop that has created it."""
 
-    def __init__(self) -> None:
+    def __init__(self, group: asyncio.TaskGroup) -> None:
         self.loop = asyncio.get_running_loop()
+        self.group = group
 
 
 class Database:
@@ -95,8 +100,10 @@ def open_database() -> Iterator[Database]:
 @app.lifespan
 async def open_client() -> AsyncIterator[Client]:
     REGION.set("eu")
-    yield Client()
-    await asyncio.sleep(0)
+    async with asyncio.TaskGroup() as group:
+        yield Client(group)
+    if IS_TASK_PROCESS.is_set() and "PORTABLE_SLOW_EXIT" in os.environ:
+        await asyncio.sleep(1)
     say("client closed")
 
 
@@ -146,6 +153,15 @@ def use_resources(
         "tag": ctx.state["tag"],
         "in_task_process": IS_TASK_PROCESS.is_set(),
     }
+
+
+@app.task
+def break_client(ctx: Context) -> None:
+    async def fail() -> None:
+        raise ConnectionError("the client's background task has failed")
+
+    client = ctx.get(Client)
+    client.loop.call_soon_threadsafe(client.group.create_task, fail())
 
 
 @app.task(queue="search", max_attempts=1)

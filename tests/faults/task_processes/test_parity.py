@@ -85,6 +85,18 @@ async def test_lifespans_dependencies_and_tasks_of_a_factory(
         assert exits == ["client closed", "database closed", "configure exited"]
 
 
+async def test_task_process_is_replaced_when_its_lifespan_fails_and_gets_time_to_exit_it(
+    server: RealServer, tasks: ModuleType
+) -> None:
+    async with start(server, PORTABLE_SLOW_EXIT="1") as worker:
+        await result_of(await tasks.break_client.aenqueue())
+        await worker.wait_for_log("background task has failed")
+        assert await result_of(await tasks.use_resources.aenqueue()) == RESOURCES | {"in_task_process": True}
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
+    assert sum("database closed" in line for line in worker.out) == 2
+
+
 @pytest.mark.parametrize("resource", ["port", "lock"])
 async def test_jobs_run_in_the_worker_process_if_a_lifespan_only_works_once(
     server: RealServer, tasks: ModuleType, tmp_path: Path, resource: str

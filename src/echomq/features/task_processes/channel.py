@@ -14,6 +14,7 @@ from echomq._utils.errors import DeadlockError
 from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq.engine.session.results.diagnostics import ResultWait
 from echomq.features.task_processes.ipc import (
+    MAX_REQUEST_BYTES,
     HookRequest,
     Request,
     RunResult,
@@ -38,7 +39,7 @@ class WorkerChannel:
         self.flags = flags
         self.read_stop = partial(read_notice, flags)
         self._socket = sock
-        self._receive = partial(FrameBuffer().recv, sock, wait)
+        self._receive = partial(FrameBuffer(MAX_REQUEST_BYTES).recv, sock, wait)
         self._pid = os.getpid()
         self._run_id: int | None = None
         self._lock = threading.Lock()
@@ -60,6 +61,10 @@ class WorkerChannel:
             self._run_id = request.run_id
             self.flags[SharedFlag.HAS_READ_REQUEST] = True
         return request
+
+    def report_lifespans(self, is_exiting: bool) -> None:  # noqa: FBT001 - a callback
+        """Show the worker whether the lifespans are exiting. Thread-safe."""
+        self.flags[SharedFlag.IS_EXITING_LIFESPANS] = is_exiting
 
     async def acheck(self, wait: ResultWait) -> None:
         """Like `check`, for a task that runs an event loop of its own."""

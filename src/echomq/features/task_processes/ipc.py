@@ -58,6 +58,9 @@ if sys.platform != "win32":
 # The middleware hooks that only a task process can run for its jobs. The worker can stand in for the outcome hooks.
 TASK_PROCESS_HOOKS: Final = ("on_enqueue", "around_send", "around", "on_process_start", "on_process_stop")
 
+MAX_REQUEST_BYTES: Final = 2**32 - 1
+"""The most that a frame can hold. A request has the payloads of a whole batch."""
+
 _MIN_LIFESPAN_TIMEOUT_S: Final = 5.0
 _LIFESPAN_TIMEOUT_FACTOR: Final = 10
 """Lifespans that take this many times as long as in the worker process are probably waiting for that process's lock."""
@@ -209,6 +212,8 @@ class SharedFlag(IntEnum):
     """Set by the process while a durable step runs."""
     IS_COMMITTING = 6
     """Set by the process while its interrupted task is in a database commit."""
+    IS_EXITING_LIFESPANS = 7
+    """Set by the process when its lifespans begin to exit. It then gets no further job, and more time to exit."""
 
 
 SHARED_STOP_REASON: Final = slice(len(SharedFlag), 2048)

@@ -7,7 +7,7 @@ there exactly as in the worker process. A lifespan that names `queues` is never 
 import asyncio
 import contextlib
 import threading
-from collections.abc import Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future, wait
 from contextvars import Context, copy_context
 from typing import Any, TypeVar
@@ -23,12 +23,17 @@ T = TypeVar("T")
 class ProcessLifespans:
     """The lifespans of this task process. The thread is only started if it has anything to do.
 
+    Args:
+        lifespans: The application's lifespans.
+        on_exit: Called before the lifespans exit. A failure in a lifespan's `TaskGroup` can cause that at any time.
+
     Attributes:
         resources: What the lifespans have yielded.
     """
 
-    def __init__(self, lifespans: Iterable[Lifespan]) -> None:
+    def __init__(self, lifespans: Iterable[Lifespan], on_exit: Callable[[], None]) -> None:
         self.resources = LifespanResources(lifespans)
+        self._on_exit = on_exit
         self._entered: Future[Context] = Future()
         self._closing = asyncio.Event()
         self._running: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
@@ -59,7 +64,8 @@ class ProcessLifespans:
         """Exit the lifespans, unless one of them has failed or is still starting."""
         if self._running is not None and self._entered.done() and self._entered.exception() is None:
             loop, thread = self._running
-            loop.call_soon_threadsafe(self._closing.set)
+            with contextlib.suppress(RuntimeError):  # The lifespans have already ended.
+                loop.call_soon_threadsafe(self._closing.set)
             thread.join()
 
     def _unentered(self) -> list[str]:
@@ -88,6 +94,7 @@ class ProcessLifespans:
         async with contextlib.AsyncExitStack() as stack:
             await enter_lifespans(self.resources, (), stack, check=check_monkey_patches)
             self._entered.set_result(copy_context())
+            stack.callback(self._on_exit)
             await self._closing.wait()
         if not self._entered.done():
             raise RuntimeError("A lifespan has failed, and an earlier lifespan has suppressed the exception")

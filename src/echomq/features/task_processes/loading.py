@@ -4,6 +4,8 @@ import importlib
 import importlib.util
 import operator
 import sys
+from collections.abc import Callable
+from functools import partial
 from types import ModuleType
 from typing import Final, NamedTuple
 
@@ -50,6 +52,7 @@ class TaskCache:
         hooks: The process hooks that have been started.
         lifespans: The application's lifespans, from the first task that names no executor.
         kept: Runs the outcome hooks of the tasks that name no executor, from the first such task.
+        report_lifespans: Called with True when the lifespans begin to exit, and with False once `close` has ended them.
         retry_defaults: The worker's retry settings. Set by `load`.
     """
 
@@ -60,6 +63,7 @@ class TaskCache:
         self.hooks: dict[MiddlewareStack, ProcessHooks] = {}
         self.lifespans: ProcessLifespans | None = None
         self.kept: KeptAttempts | None = None
+        self.report_lifespans: Callable[[bool], None] = lambda _: None
         self._loader = loader
 
     def load(self, request: LoadRequest) -> bool:
@@ -94,13 +98,14 @@ class TaskCache:
         """Exit the lifespans, and run the stop hooks."""
         if self.lifespans is not None:
             self.lifespans.close()
+            self.report_lifespans(False)  # noqa: FBT003 - a callback
         for started in self.hooks.values():
             started.stop()
 
     def _enter_lifespans(self, app: EchoMQ, request: LoadRequest) -> LifespanResources:
         if self.lifespans is None:
             self._start_hooks(state_of(app).middleware)
-            self.lifespans = ProcessLifespans(state_of(app).lifespans)
+            self.lifespans = ProcessLifespans(state_of(app).lifespans, partial(self.report_lifespans, True))  # noqa: FBT003
             self.lifespans.enter(request.lifespan_timeout_s)
             self.kept = KeptAttempts(state_of(app).middleware, self.lifespans)
             finish_logging_setup()

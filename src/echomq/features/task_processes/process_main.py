@@ -110,6 +110,7 @@ def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
     """Answer requests until the worker closes the socket."""
     # When a task waits for another job's result, ask the worker whether that wait is a deadlock.
     DEADLOCK_CHECK.set(channel)
+    tasks.report_lifespans = channel.report_lifespans
     # The usual size of the process, against which `_trim_if_grown` measures growth.
     normal_bytes = 0
     folder, cpu, code = _WorkingDirectory(), _CpuMeter(), CodeCheck()

@@ -59,6 +59,7 @@ _MIN_START_PAUSE_S: Final = 5.0
 _MAX_START_PAUSE_S: Final = 3600.0
 _FETCH_PAUSE_S: Final = 1.0
 """After a job gives up waiting for a process, how long the worker only claims jobs for free processes."""
+_IS_EXITING_LIFESPANS: Final = SharedFlag.IS_EXITING_LIFESPANS  # Looking up an enum member is slow in Python 3.11.
 _SHORT_JOB_S: Final = 0.02
 """Process jobs are only prefetched while the latest one took less than this."""
 
@@ -444,6 +445,8 @@ class ProcessPool:
             await asyncio.wait(
                 self._exiting, timeout=task_process.GRACEFUL_EXIT_TIMEOUT_S + task_process.LIVENESS_INTERVAL_S
             )
+        if slow := [task for task, each in self._exiting.items() if each.flags[SharedFlag.IS_EXITING_LIFESPANS]]:
+            await asyncio.wait(slow, timeout=task_process.LIFESPAN_EXIT_TIMEOUT_S)
 
     def close(self) -> None:
         """Kill and reap all processes. Idempotent."""
@@ -588,10 +591,13 @@ class ProcessPool:
     def _pop_idle(self) -> TaskProcess | None:
         while self.idle:
             process = self.idle.pop()
-            if process.is_connected:
+            if not process.is_connected:
+                self._discard(process)
+            elif process.flags[_IS_EXITING_LIFESPANS]:  # A lifespan has failed.
+                self._retire(process)
+            else:
                 process.has_been_idle = True
                 return process
-            self._discard(process)
         return None
 
     async def _spawn(self) -> TaskProcess:

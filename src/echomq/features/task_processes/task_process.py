@@ -29,6 +29,7 @@ from echomq.features.task_processes import ipc  # Its `INTERRUPT_SIGNAL` cannot 
 from echomq.features.task_processes.debugging import describe_crash
 from echomq.features.task_processes.fork_server import UNKNOWN_RETURNCODE, ForkClient, ForkedChild
 from echomq.features.task_processes.ipc import (
+    MAX_REQUEST_BYTES,
     PROCESS_MARKER,
     SHARED_CRASH_DUMP,
     SHARED_STACK,
@@ -62,6 +63,8 @@ _SETUP_FACTOR: Final = 4
 EXIT_TIMEOUT_S: Final = 2.0
 GRACEFUL_EXIT_TIMEOUT_S: Final = 5.0
 """Time that an idle process gets for `on_process_stop`, its non-daemon threads and its atexit hooks."""
+LIFESPAN_EXIT_TIMEOUT_S: Final = 20.0
+"""The extra time for a process that is still exiting its lifespans by then."""
 _EXIT_POLL_INTERVAL_S: Final = 0.005
 """Exits are polled, because no thread may be available to wait for them."""
 LIVENESS_INTERVAL_S: Final = 0.5
@@ -259,11 +262,15 @@ class TaskProcess(asyncio.Protocol):
         try:
             with contextlib.suppress(OSError, RuntimeError):  # The socket is already closed.
                 self._transport.write_eof()
-            if not await self._exits_within(GRACEFUL_EXIT_TIMEOUT_S):
+            timeout_s = GRACEFUL_EXIT_TIMEOUT_S
+            if not await self._exits_within(timeout_s) and self.flags[SharedFlag.IS_EXITING_LIFESPANS]:
+                timeout_s += LIFESPAN_EXIT_TIMEOUT_S
+                await self._exits_within(LIFESPAN_EXIT_TIMEOUT_S)
+            if self.is_alive:
                 LOG.warning(
                     "Killing task process %d: a non-daemon thread or an exit hook is still running after %gs",
                     self.pid,
-                    GRACEFUL_EXIT_TIMEOUT_S,
+                    timeout_s,
                 )
         finally:
             self.close()
@@ -316,7 +323,8 @@ class TaskProcess(asyncio.Protocol):
 
     def _write(self, message: Request | UpdateReply) -> None:
         if not self._transport.is_closing():
-            self._transport.write(encode_frame(message))  # Needs no flow control, because the two sides take turns.
+            # This needs no flow control, because the two sides take turns.
+            self._transport.write(encode_frame(message, MAX_REQUEST_BYTES))
 
     def _deliver(self) -> None:
         """Handle the next message if it has arrived, or the failure if it is invalid or never will arrive."""
