@@ -362,7 +362,8 @@ async def _find_awaited_jobs(app: EchoMQ, queue: str, awaited_id: JobId) -> list
     if (workflow := await workflows.get(awaited_id)) is None:
         return [(queue, awaited_id)]
     nodes = await workflows.nodes(awaited_id, range(workflow.size))
-    return [(node.queue, node.job_id) for node in nodes if node.state is NodeState.ENQUEUED and node.job_id]
+    enqueued = (node for node in nodes if node.state is NodeState.ENQUEUED)
+    return [(node.queue, node.job_id) for node in enqueued if node.queue and node.job_id]
 
 
 def _report_lifetime_s() -> float:

@@ -40,8 +40,6 @@ from echomq.features.task_processes.fork_server import ForkClient
 from echomq.features.task_processes.ipc import (
     LoadRequest,
     SharedFlag,
-    UpdateReply,
-    UpdateRequest,
     find_task,
 )
 from echomq.features.task_processes.scaler import Scaler, ScalingOptions
@@ -562,7 +560,7 @@ class ProcessPool:
         if self._checks_code and not process.loaded_tasks:
             request = msgspec.structs.replace(request, expected_files=self.code.states)
         try:
-            result = await process.exchange(request, _refuse_update)
+            result = await process.exchange(request)
         except BaseException:
             self._discard(process)
             raise
@@ -654,7 +652,3 @@ class ProcessPool:
 
 def _defer(*detail: str) -> EndAttempt:
     return EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS, cause=DeferCause(DeferReason.NO_PROCESS, *detail)))
-
-
-async def _refuse_update(_request: UpdateRequest) -> UpdateReply:
-    return UpdateReply(error="Cannot update a job after its task has returned.")

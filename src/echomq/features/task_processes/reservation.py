@@ -7,9 +7,9 @@ dies before they start or the server does not answer the acknowledgement in time
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextvars import Context
-from typing import Final
+from typing import Final, Protocol
 
 from msgspec.structs import replace
 
@@ -29,22 +29,25 @@ MIN_HOOK_TIMEOUT_S = 60.0
 _VERDICT_TIMEOUT_S: Final = 60.0
 
 
+class _Runner(Protocol):
+    """What a reservation needs of the `PoolRunner` of its jobs."""
+
+    pool: ProcessPool
+
+    async def forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
+        """Carry out a request that a hook has made through its `Context`."""
+
+
 class Reservation(KeptAttempt):
     """The attachment of each job that a process has kept, and the `Receiver` of its `HookRequest`."""
 
-    def __init__(
-        self,
-        pool: ProcessPool,
-        process: TaskProcess,
-        hooks: Collection[str],
-        on_update: Callable[[ActiveJob, UpdateRequest], Awaitable[UpdateReply]],
-    ) -> None:
+    def __init__(self, runner: _Runner, process: TaskProcess, hooks: Collection[str]) -> None:
         self.context = Context()
-        self._pool = pool
+        self._pool = runner.pool
         self._process: TaskProcess | None = process
         self._job_sent_at = process.sent_at
         self._hooks = hooks
-        self._on_update = on_update
+        self._runner = runner
         self._loop = asyncio.get_running_loop()
         self._unanswered: dict[str, ActiveJob] = {}  # The jobs whose acknowledgement has no verdict yet, by id.
         self._due: list[tuple[ActiveJob, HookCall, asyncio.Future[Collection[str]]]] = []
@@ -90,7 +93,7 @@ class Reservation(KeptAttempt):
 
     async def on_update(self, request: UpdateRequest) -> UpdateReply:
         """Carry out a hook's request, such as `ctx.emit`. Its `item` is the position of its call."""
-        return await self._on_update(self._due[request.item or 0][0], request)
+        return await self._runner.forward_update(self._due[request.item or 0][0], request)
 
     def _send(self) -> None:
         assert self._process is not None

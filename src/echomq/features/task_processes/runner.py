@@ -196,7 +196,7 @@ class ProcessAttempt:
         if result.kept is None:
             self._runner.pool.release(process)
         else:
-            Reservation(self._runner.pool, process, result.kept, self._runner.forward_update).wait_for(job.members)
+            Reservation(self._runner, process, result.kept).wait_for(job.members)
         job.cpu_time, job.recorded_retry = result.cpu_time, result.recorded_retry
         if result.items is not None:
             self._record_items(result.items)

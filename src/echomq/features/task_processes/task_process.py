@@ -8,7 +8,7 @@ import os
 import select
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Coroutine
 from contextvars import Context, copy_context
 from typing import Any, Final, Protocol, Self, cast
 
@@ -54,8 +54,6 @@ from echomq.features.task_processes.subprocesses import (
 )
 from echomq.protocol.ids import JobId
 
-UpdateHandler = Callable[[UpdateRequest], Awaitable[UpdateReply]]
-
 _STARTUP_TIMEOUT_S: Final = 60.0
 """Time allowed for starting a process and importing the task. It does not count toward the task's timeout."""
 _SETUP_FACTOR: Final = 4
@@ -92,8 +90,7 @@ class Receiver(Protocol):
 class _Exchange:
     """The `Receiver` of a request that is awaited."""
 
-    def __init__(self, on_update: UpdateHandler) -> None:
-        self._on_update = on_update
+    def __init__(self) -> None:
         self.context = copy_context()
         self.outcome: asyncio.Future[RunResult] = asyncio.get_running_loop().create_future()
 
@@ -106,7 +103,7 @@ class _Exchange:
             self.outcome.set_exception(error)
 
     async def on_update(self, request: UpdateRequest) -> UpdateReply:
-        return await self._on_update(request)
+        return UpdateReply(error="Cannot update a job after its task has returned.")
 
 
 class TaskProcess(asyncio.Protocol):
@@ -234,10 +231,10 @@ class TaskProcess(asyncio.Protocol):
         if self._error is not None:
             self._deliver()
 
-    async def exchange(self, request: LoadRequest | RunRequest, on_update: UpdateHandler) -> RunResult:
+    async def exchange(self, request: LoadRequest | RunRequest) -> RunResult:
         """Send a request, and answer messages until the result arrives. If this raises, discard the process."""
         self._is_importing = isinstance(request, LoadRequest)
-        self.send(request, receiver := _Exchange(on_update))
+        self.send(request, receiver := _Exchange())
         result = await receiver.outcome
         self._is_importing = False
         return result

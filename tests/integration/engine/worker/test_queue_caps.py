@@ -94,7 +94,8 @@ def test_cap_that_keeps_nothing_free_is_reported(
 ) -> None:
     app = EchoMQ()
     app.task(executor="process")(reply)
-    warn_about_caps(app, ["chat", "bulk"], WorkerOptions(concurrency=slots, queue_concurrency={"bulk": 2}), processes)
+    options = WorkerOptions(concurrency=slots, queue_concurrency={"bulk": 2}, process_pool_size=processes)
+    warn_about_caps(app, ["chat", "bulk"], options, ())
     assert len(caplog.records) == warnings
 
 

@@ -8,10 +8,9 @@ slower, and the run queue returns them to the server for other workers.
 Prefetching also pauses while the waiting jobs have as many bytes as one claim may return.
 """
 
-from collections.abc import Callable
 from typing import Final
 
-from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.protocol.sizes import MAX_BATCH_BYTES
 
 _BUFFER_S: Final = 0.02
@@ -27,18 +26,18 @@ class PrefetchLimit:
     Args:
         maximum: The upper bound. 0 disables prefetching.
         concurrency: The worker's number of slots.
-        now_s: Source of monotonic time.
+        clock: Source of monotonic time.
 
     Attributes:
         finished: The jobs that have freed a slot since the last sample. The caller increments it.
         waiting_bytes: The size of the payloads that are waiting for a slot. The caller keeps it up to date.
     """
 
-    def __init__(self, maximum: int = 0, *, concurrency: int = 1, now_s: Callable[[], float] | None = None) -> None:
+    def __init__(self, maximum: int = 0, *, concurrency: int = 1, clock: Clock = SYSTEM_CLOCK) -> None:
         self._maximum = maximum
         self.concurrency = concurrency
-        self._now_s = now_s or SYSTEM_CLOCK.monotonic
-        self._sampled_at_s = self._resumes_at_s = self._now_s()
+        self._clock = clock
+        self._sampled_at_s = self._resumes_at_s = self._clock.monotonic_ms() / 1000
         self._limit = 0
         self.finished = 0
         self.waiting_bytes = 0
@@ -57,7 +56,7 @@ class PrefetchLimit:
 
     def update(self) -> None:
         """Adjust the limit to the recent throughput."""
-        now_s = self._now_s()
+        now_s = self._clock.monotonic_ms() / 1000
         if (elapsed_s := now_s - self._sampled_at_s) < _SAMPLE_S:
             return
         per_second = self.finished / elapsed_s
@@ -69,4 +68,4 @@ class PrefetchLimit:
     def suspend(self) -> None:
         """Stop prefetching for a while, so that a mix of short and long jobs does not cause constant releases."""
         self._limit = 0
-        self._resumes_at_s = self._now_s() + _SUSPENSION_S
+        self._resumes_at_s = self._clock.monotonic_ms() / 1000 + _SUSPENSION_S

@@ -6,17 +6,18 @@ import pytest
 
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
 from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
+from tests.support.fakes import FakeClock
 
 
 class Measured:
     """A limit for ten slots, on a manual clock."""
 
     def __init__(self, maximum: int = 500) -> None:
-        self.now_s = 0.0
-        self.limit = PrefetchLimit(maximum, concurrency=10, now_s=lambda: self.now_s)
+        self.clock = FakeClock(0)
+        self.limit = PrefetchLimit(maximum, concurrency=10, clock=self.clock)
 
     def run(self, *, jobs: int, seconds: float = 1) -> PrefetchLimit:
-        self.now_s += seconds
+        self.clock.now_ms += round(seconds * 1000)
         self.limit.finished += jobs
         self.limit.update()
         return self.limit
