@@ -39,7 +39,7 @@ def test_terminated_connections_cost_no_attempts(
                 # CONN_MAX_AGE=0 leaves nothing open but the connection of the outbox's relay.
                 wait_until(lambda: len(postgres.query(CLIENTS)) <= 1)
             elif name != "write_async":
-                assert len(postgres.query(CLIENTS)) > 1
+                assert postgres.query(f"{CLIENTS} AND query LIKE 'INSERT INTO _demo_note%'")
             postgres.terminate_connections()
             assert run(name) == {1}
 

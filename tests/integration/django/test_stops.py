@@ -85,18 +85,18 @@ async def test_every_committed_row_has_its_job(start: StartWorker, app: EchoMQ, 
         return jobs
 
     postgres.query(SLOW_COMMITS)
-    arguments = ("--concurrency=16", "--process-pool-size=4", "--preload", "--shutdown-timeout=0")
-    async with start(*arguments) as worker:
+    arguments = ("--concurrency=20", "--process-pool-size=8", "--preload", "--shutdown-timeout=0")
+    async with start(*arguments, ECHOMQ_PROCESSES="") as worker:
         jobs = await start_ordering("thread", "process", "async")
         for job in jobs:
             await job.acancel()
         await expect_failures(jobs, "cancelled")
         earlier_orders = await count_orders(app, postgres)
 
-        await expect_failures(await start_ordering("plain", "process", "async", timeout=1), "timed out")
+        await expect_failures(await start_ordering("default", "plain", "process", "async", timeout=1), "timed out")
         assert await count_orders(app, postgres) > earlier_orders
 
-        await start_ordering("plain", "thread", "process", "async")
+        await start_ordering("default", "plain", "thread", "process", "async")
         worker.signal(signal.SIGTERM)
         await worker.exit_code()
         await count_orders(app, postgres)

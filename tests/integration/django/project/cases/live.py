@@ -28,7 +28,7 @@ class WorkerTests(unittest.TestCase):
             attempt, pid = task.enqueue(task.name).result(100)
             assert (attempt, Note.objects.filter(text=task.name).count()) == (1, 1)
             pids.append(pid)
-        assert pids[0] == pids[1] != pids[2]
+        assert pids[1] not in (pids[0], pids[2])
 
     def test_decode_function_can_use_models(self):
         note = Note.objects.create(text="decoded")

@@ -87,7 +87,13 @@ def ignore_errors() -> None:
             connection.cursor().execute("SELECT pg_sleep(0.01)")
 
 
-for kind, options in {"plain": {}, "thread": {"interruptible": True}, "process": {"executor": "process"}}.items():
+KINDS = {
+    "default": {},
+    "plain": {"executor": "thread"},
+    "thread": {"executor": "thread", "interruptible": True},
+    "process": {"executor": "process"},
+}
+for kind, options in KINDS.items():
     app.task(name=f"order_{kind}", max_attempts=1, **options)(order_forever)
     app.task(name=f"ignore_errors_{kind}", max_attempts=1, cancel_timeout=3600, **options)(ignore_errors)
 
@@ -134,7 +140,13 @@ def use_import(_text):
     assert importlib.import_module(name).IS_READY
 
 
-@app.task(name="mixed", max_attempts=1, interruptible=True, cancel_timeout=int(os.environ.get("CANCEL_TIMEOUT", "2")))
+@app.task(
+    name="mixed",
+    max_attempts=1,
+    executor="thread",
+    interruptible=True,
+    cancel_timeout=int(os.environ.get("CANCEL_TIMEOUT", "2")),
+)
 def mixed(seed: int, is_endless: bool) -> None:
     actions = [*ORDERS, use_pool, use_requests, use_redis, use_queue, use_import]
     random.Random(seed).shuffle(actions)
