@@ -204,6 +204,21 @@ class TestTaskProcess:
             await worker.wait_for_job_log("has to run alone", too_large.job_id)
         assert starts(worker)[too_large.job_id] == 3
 
+    async def test_death_while_idle_spares_a_job_with_one_attempt(self, server: RealServer, tasks: ModuleType) -> None:
+        jobs = tasks.app.ajobs("default")
+        async with run_worker(server, "--process-pool-size=1") as worker:
+            await (await tasks.wait.aenqueue("/nonexistent")).aresult(timeout=WAIT_TIMEOUT_S)
+            os.kill(idle := pid_in(await worker.wait_for_output("waiting in")), signal.SIGSTOP)
+            job = await tasks.wait.options(max_attempts=1).aenqueue("/nonexistent")
+
+            async def is_marked_started() -> bool:
+                return bool(server.execute("HGET", jobs.keys.job(job.job_id).decode(), "started"))
+
+            await eventually(is_marked_started)
+            os.kill(idle, signal.SIGKILL)
+            assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 0
+        assert starts(worker)[job.job_id] == 1
+
     async def test_crash_of_a_batch_costs_its_other_jobs_nothing(self, server: RealServer, tasks: ModuleType) -> None:
         poison, *healthy = await tasks.crash_in_batch.aenqueue_many([("segfault",), ("",), ("",)])
         async with run_worker(server) as worker:

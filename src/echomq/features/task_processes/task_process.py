@@ -368,7 +368,8 @@ class TaskProcess(asyncio.Protocol):
         """Raise the exception that ends a request whose process has died or corrupted its socket."""
         problem = await self._explain(error)
         if not self._is_importing and self.has_been_idle and not self.flags[SharedFlag.HAS_READ_REQUEST]:
-            raise EndAttempt(ReleaseAction())  # It broke while idle, which is not this job's fault.
+            # It broke while idle, which is not this job's fault. A process that is alive may still read the job.
+            raise EndAttempt(ReleaseAction(unread=not self.is_alive))
         raise TaskProcessExitedError(problem, was_killed=self._popen.returncode == -signal.SIGKILL) from error
 
     def _check_liveness(self) -> None:

@@ -112,7 +112,7 @@ class TestStartingAhead:
         async with open_pool() as pool:
             await pool.start([request.load])
             os.kill(pool.pids[0], signal.SIGKILL)
-            assert await run(pool, request) == ReleaseAction()
+            assert await run(pool, request) == ReleaseAction(unread=True)
 
     async def test_processes_that_are_slow_to_exit_do_not_accumulate(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(task_process, "GRACEFUL_EXIT_TIMEOUT_S", 600)
@@ -288,7 +288,7 @@ class TestCrashes:
         async with open_pool() as pool:
             # The event loop does not run in between, so the pool cannot know of the death yet.
             os.kill(await get_pid(pool), signal.SIGKILL)
-            assert await run(pool, request_for(cpu_tasks.pid)) == ReleaseAction()
+            assert await run(pool, request_for(cpu_tasks.pid)) == ReleaseAction(unread=True)
             os.kill(await get_pid(pool), signal.SIGKILL)
             assert await run(pool, request_for(cpu_tasks.misbehave, "not at all")) == "not at all"  # Not imported yet.
             os.kill(pid := await get_pid(pool), signal.SIGKILL)

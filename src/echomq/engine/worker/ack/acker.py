@@ -506,7 +506,9 @@ async def send_ack(queue: QueueResources, ack: PendingAck, history: HistoryWrite
 
 
 def _continues_without_crash(action: AckAction) -> bool:
-    return isinstance(action, DeferAction) or (isinstance(action, RetryAction | ReleaseAction) and not action.crashed)
+    if isinstance(action, ReleaseAction):
+        return not (action.crashed or action.unread)
+    return isinstance(action, DeferAction) or (isinstance(action, RetryAction) and not action.crashed)
 
 
 async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
@@ -519,10 +521,10 @@ async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryW
             return verdict
         case RetryAction():
             return await _send_retry(queue, ack.job, action)
-        case ReleaseAction() if ack.job.has_started and ack.job.starts_once:
+        case ReleaseAction(unread=False) if ack.job.has_started and ack.job.starts_once:
             return await _release_only_attempt(queue, ack.job)
-        case ReleaseAction(crashed):
-            unstarted, held_ms = not ack.job.has_started, ack.job.lease.held_ms()
+        case ReleaseAction(crashed, unread):
+            unstarted, held_ms = unread or not ack.job.has_started, ack.job.lease.held_ms()
             return await queue.run(release, job_id, token, unstarted=unstarted, crashed=crashed, held_ms=held_ms)
         case DeferAction(wait=Suspension() as wait):
             return await queue.run(suspend, job_id, token, wait)

@@ -110,6 +110,8 @@ class ReleaseAction(Struct, frozen=True, tag=True):
 
     crashed: bool = False
     """Whether the job's task process was killed, possibly for the memory of other jobs. Counts toward `max_crashes`."""
+    unread: bool = False
+    """Whether the job's task process died before it read the job. The job has then not started after all."""
 
 
 AckAction = Completion | RetryAction | DeferAction | BlockAction | BuryAction | ReleaseAction
