@@ -98,6 +98,8 @@ class ProcessDemand:
         # If the processes are what limits the fetch, waiting for more free slots would not make the batch larger.
         if self._capacity.is_collecting and (free := self._capacity.free()) > 0:
             self._capacity.slot_freed(is_last=self._slots.is_shared or free < self._slots.free())
+        elif self._slots.takes_turns:  # A shard that has yielded its share has no free slots until it asks again.
+            self._capacity.notify()
 
     def _count_extra(self) -> int:
         """After many jobs that needed no process, more are likely, and small fetches would slow those down."""
