@@ -262,7 +262,7 @@ class TestSuspect:
         await wait_for_counts(tasks.app.ajobs("default"), completed=1, dead=1)
 
     async def test_is_cleared_by_one_run_without_a_crash(self, server: RealServer, tasks: ModuleType) -> None:
-        jobs = []
+        jobs: list[JobHandle[None]] = []
         for ending in ("snooze", "retry", "sleep"):
             jobs.append(await tasks.poll.options(priority=len(jobs)).aenqueue(ending))
             await make_suspect(tasks, jobs[-1])

@@ -92,9 +92,13 @@ class _Child:
         return data
 
     def sendall(self, data: bytes) -> None:
-        self._call_worker(lambda: self._is_closing or self.worker_end.data_received(bytes(data)))
+        self._call_worker(self._deliver, bytes(data))
 
     # The worker's end
+
+    def _deliver(self, data: bytes) -> None:
+        if not self._is_closing:
+            self.worker_end.data_received(data)
 
     def write(self, data: bytes) -> None:
         self._input += data
