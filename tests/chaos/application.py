@@ -66,6 +66,7 @@ class Application:
         # The default history holds a whole run. With other limits, the module would leave every completion to Lua.
         self.app = EchoMQ(
             settings.url,
+            queue=next(iter(settings.workflow_queues), "default"),  # So that a worker starts its first task process.
             shards=settings.shards,
             durability=None if settings.durability == "default" else settings.durability,
             connection=ConnectionOptions(reply_timeout=settings.reply_timeout_s),
