@@ -89,7 +89,7 @@ def busy_with_gil(ctx: Context, seconds: int) -> str:
     return "done"
 
 
-@app.task(retry_on=())
+@app.task(executor="thread", retry_on=())
 def neighbor(ctx: Context, gate: str) -> int:
     assert ctx.retries == 0
     emit("waiting", ctx)
@@ -97,7 +97,7 @@ def neighbor(ctx: Context, gate: str) -> int:
     return ctx.attempt
 
 
-@app.task(max_attempts=2)
+@app.task(executor="thread", max_attempts=2)
 def survivor(ctx: Context) -> int:
     emit("waiting", ctx)
     if ctx.attempt == 1:
@@ -105,7 +105,7 @@ def survivor(ctx: Context) -> int:
     return ctx.attempt
 
 
-@app.task
+@app.task(executor="thread")
 def ping() -> str:
     return "pong"
 
@@ -175,7 +175,7 @@ async def async_parent() -> str:
     return await (await ping.aenqueue()).aresult()
 
 
-@app.task(max_attempts=1)
+@app.task(executor="thread", max_attempts=1)
 def sync_parent() -> str:
     return ping.enqueue().result()
 

@@ -35,7 +35,7 @@ async def await_gate(gate: str) -> None:
         await asyncio.sleep(0.01)
 
 
-@app.task
+@app.task(executor="thread")
 def in_thread(ctx: Context, gate: str, leak_mib: int = 0) -> int:
     LEAKED.append(b"x" * leak_mib * 2**20)
     announce(ctx)
@@ -64,7 +64,7 @@ def in_process(ctx: Context, gate: str) -> int:
     return ctx.attempt
 
 
-@app.task(max_attempts=2)
+@app.task(executor="thread", max_attempts=2)
 def last_attempt(ctx: Context, gate: str, *, holds_gil: bool = False) -> int:
     if ctx.attempt == 1:
         raise Retry(0)
@@ -143,6 +143,11 @@ def run_program(ctx: Context, *, check: bool) -> None:
 
 
 @app.task
+def program_by_default(ctx: Context) -> None:
+    run_program(ctx, check=False)
+
+
+@app.task(executor="thread")
 def program_in_thread(ctx: Context, *, check: bool = False) -> None:
     run_program(ctx, check=check)
 

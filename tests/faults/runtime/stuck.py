@@ -15,7 +15,7 @@ MODE: Final = os.environ.get("STUCK", "")
 POOL: Final = ThreadPoolExecutor(1, thread_name_prefix="user-thread")
 REFERENCES: Final[list[object]] = []
 
-app = EchoMQ()
+app = EchoMQ(task_defaults={"executor": "thread"} if MODE == "threads" else {})
 
 
 def emit(text: str) -> None:

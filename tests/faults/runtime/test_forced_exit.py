@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 
 APP = "tests.faults.runtime.stuck:app"
 JSON_LOGS = ("--log-format", "json")
+POOL = ("--processes", "auto", "--process-pool-size", "2")
 LONG_TIMEOUTS = ("--shutdown-timeout", "3600", "--lease", "300")
 
 
@@ -61,10 +62,12 @@ async def test_task_that_blocks_event_loop(server: RealServer, app: EchoMQ, proc
     assert await app.ajobs("stuck").get_state(job_id) is StoredState.PENDING
 
 
-@pytest.mark.parametrize("flags", [(), ("--single-process",)])
-async def test_plain_thread_cleans_up_before_the_exit(server: RealServer, app: EchoMQ, flags: tuple[str, ...]) -> None:
+@pytest.mark.parametrize(("flags", "mode"), [(POOL, ""), ((), "threads"), (("--single-process",), "threads")])
+async def test_sync_task_cleans_up_before_the_exit(
+    server: RealServer, app: EchoMQ, flags: tuple[str, ...], mode: str
+) -> None:
     job_ids = [await enqueue(app, task) for task in ("plain", "polite")]
-    async with start_worker(server.url, *JSON_LOGS, "--shutdown-timeout", "0", *flags, app=APP) as worker:
+    async with start_worker(server.url, *JSON_LOGS, "--shutdown-timeout", "0", *flags, app=APP, STUCK=mode) as worker:
         await worker.wait_for_output("plain runs")
         await worker.wait_for_output("polite runs")
         worker.signal(signal.SIGTERM)
@@ -75,9 +78,10 @@ async def test_plain_thread_cleans_up_before_the_exit(server: RealServer, app: E
     assert [await app.ajobs("stuck").get_state(job_id) for job_id in job_ids] == [StoredState.PENDING] * 2
 
 
-async def test_second_ctrl_c_lets_a_plain_thread_clean_up(server: RealServer, app: EchoMQ) -> None:
+@pytest.mark.parametrize("flags", [POOL, ()], ids=["task process", "worker process"])
+async def test_second_ctrl_c_lets_a_sync_task_clean_up(server: RealServer, app: EchoMQ, flags: tuple[str, ...]) -> None:
     job_id = await enqueue(app, "plain")
-    async with start_worker(server.url, *LONG_TIMEOUTS, app=APP) as worker:
+    async with start_worker(server.url, *LONG_TIMEOUTS, *flags, app=APP) as worker:
         await signal_twice(worker)
         assert await worker.exit_code() == 0
     assert "plain cleaned up" in worker.out

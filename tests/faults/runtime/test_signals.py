@@ -107,12 +107,13 @@ async def test_kill_during_a_shutdown_only_costs_a_single_attempt_its_job(
             await once.aresult(timeout=WAIT_TIMEOUT_S)
 
 
+@pytest.mark.parametrize("name", ["until_stopping", "until_stopping_in_process"])
 async def test_process_task_that_returns_at_stopping_is_interrupted(
-    server: RealServer, signalled: ModuleType, gate: Path
+    server: RealServer, signalled: ModuleType, gate: Path, name: str
 ) -> None:
-    task = signalled.until_stopping_in_process
+    task = getattr(signalled, name)
     jobs = [await task.aenqueue(str(gate)), await task.options(max_attempts=1).aenqueue(str(gate))]
-    async with start_signalled_worker(server, "--process-pool-size", "2", "--preload") as worker:
+    async with start_signalled_worker(server, "--processes", "auto", "--process-pool-size", "2", "--preload") as worker:
         await worker.wait_for_output("started", times=2)
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0

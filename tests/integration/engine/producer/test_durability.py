@@ -386,7 +386,7 @@ async def test_worker_that_claims_its_own_rolled_back_job_completes_it_once(pair
     finish = threading.Event()
     async with EchoMQ(pair.primary.url) as app:
 
-        @app.task(queue=queue)
+        @app.task(queue=queue, executor="thread")  # The worker has to claim while the job runs.
         def hold(ctx: Context) -> int:
             attempts.append(ctx.attempt)
             finish.wait(PATIENT)

@@ -115,9 +115,9 @@ async def test_running_producer_notices_a_new_policy(cache: RealServer, monkeypa
 
 def test_worker_drains_and_enqueues_while_the_rest_of_its_process_is_refused(cache: RealServer) -> None:
     with EchoMQ(cache.url) as app, closing(EchoMQ(f"{cache.url}?accept_eviction=1")) as accepting:
-        child = app.task(add)
+        child = app.task(executor="thread")(add)
 
-        @app.task(name="parent")
+        @app.task(name="parent", executor="thread")
         def parent(ctx: Context) -> list[Any]:
             return [ctx.wait_for("workflow", child.node(1)), child.enqueue(2).result(WAIT_TIMEOUT_S)]
 

@@ -141,7 +141,7 @@ def later_in_process(number: int) -> None:
     second.enqueue(number)
 
 async def main() -> None:
-    async with Worker(app, options=WorkerOptions(process_pool_size=1)) as worker:
+    async with Worker(app, options=WorkerOptions(concurrency=1)) as worker:
         for task in (in_thread, in_loop, in_process, later_in_process):
             print(await (await task.aenqueue(1)).aresult(timeout=60))
         while worker.stats.completed < 8:
