@@ -2,14 +2,10 @@
 
 import fcntl
 import os
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
-from functools import cache
 from pathlib import Path
-from typing import IO
 
 from echomq import BatchItem, EchoMQ
 
@@ -33,15 +29,6 @@ def load_model() -> Iterator[None]:
         if device := os.environ.get("DEVICE"):
             fcntl.flock(stack.enter_context(Path(device).open("w")), fcntl.LOCK_EX | fcntl.LOCK_NB)
         _leaked.append(b"x" * int(os.environ.get("MODEL", "0")) * MIB)
-        if size := os.environ.get("BROWSER_SIZE"):
-            code = f"pages = b'x' * {size} * 2**20; print(flush=True); input()"
-            browser = subprocess.Popen(
-                [sys.executable, "-S", "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-            )
-            assert browser.stdout is not None
-            browser.stdout.readline()
-            stack.enter_context(browser)
-            stack.callback(browser.kill)
         while "HOLD" in os.environ and Path(os.environ["HOLD"]).exists():
             time.sleep(0.01)
         yield
@@ -63,6 +50,11 @@ def use(size: int = 0, seconds: float = 0, gate: str = "/") -> int:
     return _use(size, seconds, gate)
 
 
+@app.task(executor="thread")
+def use_in_thread(size: int = 0, seconds: float = 0, gate: str = "/") -> int:
+    return _use(size, seconds, gate)
+
+
 @app.task(queue="video", executor="process")
 def use_in_process(size: int = 0, seconds: float = 0, gate: str = "/") -> int:
     return _use(size, seconds, gate)
@@ -71,31 +63,6 @@ def use_in_process(size: int = 0, seconds: float = 0, gate: str = "/") -> int:
 @app.batch_task(max_size=8, max_wait=0.5)
 def use_in_batch(items: list[BatchItem[int]], /) -> None:
     _use(sum(item.value for item in items), 1.5, "/")
-
-
-@cache
-def _open_database(path: str) -> IO[str]:
-    file = Path(path).open("a")  # noqa: SIM115 - it stays open
-    fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    return file
-
-
-@app.task(max_attempts=1)
-def query(path: str) -> None:
-    _open_database(path).write("row\n")
-
-
-@app.task
-def leak(size: int) -> None:
-    _leaked.append(b"x" * size * MIB)
-    time.sleep(0.5)
-
-
-@app.task
-def compute(gate: str) -> None:
-    while not Path(gate).exists():
-        for _ in range(100_000):
-            pass
 
 
 @app.task(timeout=0.1, hard_timeout=0.2, max_attempts=1)

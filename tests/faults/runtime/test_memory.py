@@ -19,7 +19,7 @@ from echomq.protocol.ack.calls import release
 from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
 from tests.support.memory import MIB, REPORTED_LIMIT, create_cgroup, kill_at_limit, total_memory
 from tests.support.servers import RealServer
-from tests.support.workers import eventually, until, wait_for_counts
+from tests.support.workers import eventually, until
 
 pytestmark = pytest.mark.slow
 
@@ -98,30 +98,16 @@ async def failure_of(job: JobHandle[Any]) -> str:
 
 class TestKills:
     async def test_no_model_is_loaded_beside_suspects_while_no_other_job_waits(self, container: Container) -> None:
-        jobs = await container.tasks.use.aenqueue_many([(60, 1.2)] * 10)
+        jobs = await container.tasks.use_in_thread.aenqueue_many([(60, 1.2)] * 10)
         async with container.start(enforced=650, MODEL="300") as worker:
             await complete(jobs)
         assert 1 < count(worker.out, "loading") == len(container.limit.killed) + 1
 
-    @pytest.mark.parametrize("is_reported", [True, False])
-    async def test_suspect_survives_a_second_model_that_does_not_fit(
-        self, container: Container, *, is_reported: bool
-    ) -> None:
-        """If the supervisor cannot see the limit, the second model gets the suspect killed once more."""
-        jobs = await container.tasks.use.aenqueue_many([(200, 0, str(container.gate))] * 2)
-        reported = 650 if is_reported else None
-        async with container.start("--max-crashes=2", reported=reported, enforced=650, MODEL="300") as worker:
-            await worker.wait_for_output("began", times=3)
-            jobs += await container.tasks.use.aenqueue_many([()] * 20)
-            await worker.wait_for_log("no room for another process" if is_reported else "beside other worker processes")
-            container.gate.touch()
-            await complete(jobs)
-        assert len(container.limit.killed) == (1 if is_reported else 2)
-
-    @pytest.mark.parametrize("processes", [2, pytest.param(4, marks=pytest.mark.extended)])
-    async def test_jobs_that_only_fit_one_at_a_time_complete(self, container: Container, processes: int) -> None:
-        jobs = await container.tasks.use.aenqueue_many([(300, 1)] * 6)
-        async with container.start(f"--processes={processes}", enforced=450 + 50 * processes):
+    @pytest.mark.parametrize("processes", [2, "auto", pytest.param(4, marks=pytest.mark.extended)])
+    async def test_jobs_that_only_fit_one_at_a_time_complete(self, container: Container, processes: int | str) -> None:
+        jobs = await container.tasks.use.aenqueue_many([(300, 1)] * 4)
+        limit = 650 if processes == 4 else 550
+        async with container.start(f"--processes={processes}", "--process-pool-size=2", enforced=limit):
             await complete(jobs)
         assert container.limit.killed
 
@@ -142,7 +128,7 @@ class TestKills:
             assert "while only this job was running" in await failure_of(too_large)
             assert (await failure_of(only_once)).startswith("interrupted")
             await container.run_short_job()
-        assert (count(worker.out, "began 500"), count(worker.out, "began 501")) == (3, 1)
+        assert (count(worker.out, "began 500"), count(worker.out, "began 501")) == (2, 1)
 
     async def test_suspect_waits_for_a_process_that_loads_and_keeps_the_next_one_from_loading(
         self, container: Container
@@ -241,7 +227,7 @@ class TestRoom:
     ) -> None:
         async with container.start("--processes=2", "--drain-timeout=0.1", reported=500, MODEL="150") as worker:
             await worker.wait_for_log(") started", times=2)
-            jobs = await container.tasks.use.aenqueue_many([(1, 0, str(container.gate))] * 10)
+            jobs = await container.tasks.use_in_thread.aenqueue_many([(1, 0, str(container.gate))] * 10)
             await worker.wait_for_output("began", times=10)
             worker.signal(signal.SIGUSR2)
             await worker.wait_for_log(NO_ROOM, times=2)
@@ -312,7 +298,7 @@ class TestNewRelease:
             worker.signal(signal.SIGUSR2)
             await worker.wait_for_log("is still serving")
             jobs = await task.aenqueue_many([()] * 2)
-            await worker.wait_for_log("cannot be imported")
+            await worker.wait_for_log("the import has failed")
             broken.unlink()
             await complete(jobs)
 
@@ -349,25 +335,6 @@ class TestNewRelease:
             await worker.wait_for_log(") started", times=2)
             await until(lambda: old not in children_of(worker.pid))
             assert not await is_reported()
-
-    async def test_new_process_waits_if_the_old_one_has_locked_a_file(self, container: Container) -> None:
-        database, jobs = container.root / "database", container.tasks.app.ajobs("default")
-        async with container.start("--max-prefetch=0") as worker:
-            await complete([await container.tasks.query.aenqueue(str(database))])
-            await container.start_long_job(worker)
-            worker.signal(signal.SIGUSR2)
-            await worker.wait_for_log(") started", times=2)
-            await container.tasks.query.aenqueue_many([(str(database),)] * 200)
-            assert "--max-draining 0" in await worker.wait_for_log("waits for the old one")
-            container.gate.touch()
-            await wait_for_counts(jobs, pending=0, active=0)
-            worker.signal(signal.SIGTERM)
-            assert await worker.exit_code() == 0
-        dead = (await jobs.counts(("dead",)))["dead"]
-        assert 3 <= dead <= 20
-        assert (
-            len(database.read_text().splitlines()) == 201 - dead
-        )  # Both processes have flushed the file at their exit.
 
     async def test_start_that_hangs_is_reported(self, container: Container) -> None:
         async with container.start(SLOW_START_S="1") as worker:

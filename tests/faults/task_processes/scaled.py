@@ -1,6 +1,8 @@
 """Tasks that wait, compute or take memory, for the tests of the pool's size. Sizes are in MiB."""
 
 import os
+import subprocess
+import sys
 import time
 from functools import cache
 from pathlib import Path
@@ -10,6 +12,7 @@ from echomq import EchoMQ
 MIB = 2**20
 
 app = EchoMQ()
+_browsers: list[subprocess.Popen[bytes]] = []
 _imported = b"x" * int(os.environ.get("IMPORTED", "0")) * MIB
 
 
@@ -65,6 +68,16 @@ def _load_model(size: int) -> bytes:
 def predict(size: int, seconds: float = 0, gate: str = "/") -> int:
     _load_model(size)
     return wait(seconds, gate)
+
+
+@app.task
+def open_browser(size: int) -> int:
+    code = f"pages = b'x' * {size} * 2**20; print(flush=True); input()"
+    browser = subprocess.Popen([sys.executable, "-S", "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    assert browser.stdout is not None
+    browser.stdout.readline()
+    _browsers.append(browser)
+    return wait()
 
 
 @app.task(timeout=0.1, hard_timeout=0.2, max_attempts=1)

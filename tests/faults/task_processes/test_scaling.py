@@ -151,9 +151,10 @@ class TestMemory:
             pids = await machine.finish(jobs)
             await until(lambda: sum(map(is_running, pids)) == 1)
 
-    async def test_large_process_is_not_copied_and_the_deadlock_is_detected(self, machine: Machine) -> None:
+    @pytest.mark.parametrize("task", ["predict", "open_browser"])
+    async def test_large_process_is_not_copied_and_the_deadlock_is_detected(self, machine: Machine, task: str) -> None:
         async with machine.start(MAX_PROCESS_BYTES=str(100 * MIB)) as worker:
-            await results([await machine.tasks.predict.aenqueue(120)])
+            await results([await getattr(machine.tasks, task).aenqueue(120)])
             with pytest.raises(JobFailedError, match="task process that this worker can start"):
                 await results([await machine.tasks.wait_for_child.aenqueue()])
             assert "more than 100 MiB" in await worker.wait_for_log(LIMITED)
