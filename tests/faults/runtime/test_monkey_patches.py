@@ -48,7 +48,7 @@ for start in (worker.run, worker.__enter__):
     ],
 )
 async def test_command_exits_with_the_reason(server: RealServer, place: str, code: str, flags: tuple[str, ...]) -> None:
-    async with start_default_worker(server.url, *flags, app=APP, **{place: code}) as worker:  # type: ignore[arg-type]
+    async with start_default_worker(server.url, *flags, app=APP, **{place: code}) as worker:
         assert await worker.exit_code() == 2
     library = "gevent" if "gevent" in code else "eventlet"
     assert sum(f"{library} has monkey-patched" in line for line in worker.log) == 1
