@@ -6,7 +6,7 @@ and runs no job if a file has changed.
 
 Two kinds of file do not count:
 
-- The standard library, which the system may update at any time.
+- The standard library, which the system may update at any time, and the modules that precede the application.
 - A file that the application generates. A file that is about as new as the worker process may be one, and only counts
   once a task process has imported the same file without rewriting it.
 """
@@ -51,10 +51,11 @@ class CodeFiles:
         self.is_outdated = False
         self._new_since_ns = (SYSTEM_CLOCK.unix_ms() - _TIMESTAMP_PRECISION_MS) * 10**6
         self._unconfirmed: dict[str, FileState] = {}
+        self._last_own_module = next(reversed(sys.modules))
 
     def record_import(self) -> None:
         """Note the files of this process."""
-        self._unconfirmed = read_imported_files(())
+        self._unconfirmed = _read_imported_files(after=self._last_own_module)
         self.add({path: state for path, state in self._unconfirmed.items() if state.modified_ns < self._new_since_ns})
 
     def add(self, states: Mapping[str, FileState]) -> None:
@@ -86,6 +87,7 @@ class CodeCheck:
         self.is_enabled, self.module_count = False, 0
         self._expected: Mapping[str, FileState] = {}
         self._known: set[str] = set()
+        self._last_own_module = next(reversed(sys.modules))
 
     def expect(self, states: Mapping[str, FileState]) -> None:
         """Take the `CodeFiles.states` of the worker process."""
@@ -98,14 +100,21 @@ class CodeCheck:
     def read_new_files(self) -> dict[str, FileState]:
         """Return the imported files that the worker process has not been told of."""
         self.module_count = len(sys.modules)
-        self._known.update(states := read_imported_files(self._known))
+        self._known.update(states := _read_imported_files(self._known, after=self._last_own_module))
         return states
 
 
-def read_imported_files(known: Collection[str]) -> dict[str, FileState]:
-    """Return the state of each file that this process has imported, except for those that are `known`."""
+def _read_imported_files(known: Collection[str] = (), *, after: str) -> dict[str, FileState]:
+    """Return the state of each file that is not `known`, and that was imported later than the module named `after`.
+
+    The earlier modules are echomq and what it needs. Even listing them would copy memory that forks share.
+    """
+    try:
+        names = list(iter(reversed(sys.modules).__next__, after))
+    except RuntimeError:  # Another thread is importing.
+        names = list(sys.modules)
     states = {}
-    for module in list(sys.modules.values()):
+    for module in map(sys.modules.get, names):
         try:
             namespace = object.__getattribute__(module, "__dict__")  # `getattr` would load a lazy module.
             path = getattr(namespace.get("__loader__"), "archive", None) or namespace["__file__"]
