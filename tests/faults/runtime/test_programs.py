@@ -19,14 +19,16 @@ NO_DEADLINE = ("--shutdown-timeout", "3600")
 
 
 async def test_job_is_released_however_it_reports_the_dead_program(server: RealServer, signalled: ModuleType) -> None:
-    tasks = (signalled.program_in_thread, signalled.program_in_process, signalled.program_on_loop)
+    tasks = [getattr(signalled, f"program_{where}") for where in ("by_default", "in_thread", "in_process", "on_loop")]
     jobs = [await task.aenqueue() for task in tasks] + await signalled.program_in_batch.aenqueue_many([(1,), (2,)])
     final = await signalled.give_up_on_program.aenqueue()
-    async with start_signalled_worker(server, *NO_DEADLINE) as worker:
-        await worker.wait_for_output("started", times=5)
+    async with start_signalled_worker(
+        server, *NO_DEADLINE, "--processes", "auto", "--process-pool-size", "4"
+    ) as worker:
+        await worker.wait_for_output("started", times=6)
         worker.signal_tree(signal.SIGTERM)
         assert await worker.exit_code() == 0
-    assert [(await job.astatus()).state for job in jobs] == [JobState.PENDING] * 5
+    assert [(await job.astatus()).state for job in jobs] == [JobState.PENDING] * 6
     assert (await final.astatus()).state is JobState.DEAD
 
 

@@ -253,7 +253,14 @@ class ActionChooser:
         not apply to a job that was alone in the call, or to a job that must not start twice.
         """
         if type(item.error) is EndAttempt:  # A task process has chosen the action with this method.
-            return self.for_exception(job, item.error)
+            action = self.for_exception(job, item.error)
+            # Only the worker finds out if a shutdown explains the failure, as when it has ended the task's program.
+            job.has_seen_stop |= batch.has_seen_stop
+            is_explained = job.error is not None and job.has_obeyed_stop(job.error)
+            if is_explained and (overruled := _overrule(job, _Ending.FAILED)) is not None:
+                job.error = None
+                return overruled
+            return action
         if type(item.result) is EncodedResult:
             job.result = item.result
             return Completion(job.job_id, job.token, item.result.data, invoker.result_ttl_ms)
