@@ -510,7 +510,7 @@ class QueueSlots:
         pool, state = self._pool, self._state
         state.virtual_time += 1 / state.weight
         pool.cached_shares = None
-        has_slot = state.reserved or (pool.free > 0 and state.running < state.cap)
+        has_slot = state.reserved or (pool.running + pool.reserved < pool.concurrency and state.running < state.cap)
         if not has_slot or (pool.ledger is not None and not pool.ledger.try_start(self._queue)):
             state.waiting += 1
             pool.waiting += 1
