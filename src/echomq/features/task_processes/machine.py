@@ -1,6 +1,9 @@
 """Reads how much memory is free and what processes are doing, for the pool of task processes and the supervisor."""
 
 import contextlib
+import os
+import sys
+import time  # noqa: TID251 - the start of a process is on the clocks of the system
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cache
@@ -99,6 +102,17 @@ def resident_bytes(pid: int) -> int:
         return 0
 
 
+def age_s(pid: int) -> float:
+    """Return for how long a process has run at least, or 0 if that cannot be read."""
+    with contextlib.suppress(Exception):  # It has exited, or /proc is restricted.
+        if sys.platform == "linux":  # There, psutil's `create_time` can be a second off.
+            start_ticks = int(_read_status(Path(f"/proc/{pid}"))[19])
+            return time.clock_gettime(time.CLOCK_BOOTTIME) - (start_ticks + 1) / os.sysconf("SC_CLK_TCK")
+        else:  # noqa: RET505 - for type checkers, which only check one branch
+            return time.time() - psutil.Process(pid).create_time()
+    return 0.0
+
+
 def is_computing(pid: int, cpu_times: dict[int, float]) -> bool:
     """Return whether a thread of the process is using a CPU, or would if one were free. True if that is unknown.
 
@@ -117,4 +131,9 @@ def is_computing(pid: int, cpu_times: dict[int, float]) -> bool:
 
 
 def _is_runnable(thread: Path) -> bool:
-    return (thread / "stat").read_bytes().rpartition(b")")[2].split()[0] in (b"R", b"D")
+    return _read_status(thread)[0] in (b"R", b"D")
+
+
+def _read_status(directory: Path) -> list[bytes]:
+    """Return the fields of a `stat` file after the name, which may contain spaces."""
+    return (directory / "stat").read_bytes().rpartition(b")")[2].split()

@@ -113,8 +113,7 @@ class _Usage:
 
     resting_resident_bytes: int  # When it last had no job.
     latest: _Measurement = field(default_factory=lambda: _Measurement(MemoryUse(0, 0, 0), {}))
-    measured_job_count: int = 0
-    lasting_programs: Collection[int] = ()  # Those that have outlived a job, such as a browser.
+    lasting_programs: Collection[int] = ()  # Those that are older than its job, such as a browser.
     is_surplus: bool = False
     seen_job_count: int = 0
     used_at: float = field(default_factory=SYSTEM_CLOCK.monotonic)
@@ -351,9 +350,9 @@ class Scaler:
                 usage.resting_resident_bytes, lasting = latest.own.resident, set(latest.programs)
             else:
                 usage.resting_resident_bytes = min(usage.resting_resident_bytes, latest.own.resident)
-                is_next_job = job_count != usage.measured_job_count
-                lasting = latest.programs.keys() & (usage.latest.programs if is_next_job else usage.lasting_programs)
-            usage.latest, usage.measured_job_count, usage.lasting_programs = latest, process.job_count, lasting
+                job_age_s = SYSTEM_CLOCK.monotonic() - process.sent_at
+                lasting = {pid for pid in latest.programs if machine.age_s(pid) > job_age_s}
+            usage.latest, usage.lasting_programs = latest, lasting
             TASK_PROCESS_BYTES[process.pid] = latest.own.private
         self._publish()
 
