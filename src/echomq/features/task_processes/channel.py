@@ -62,10 +62,6 @@ class WorkerChannel:
             self.flags[SharedFlag.HAS_READ_REQUEST] = True
         return request
 
-    def report_lifespans(self, is_exiting: bool) -> None:  # noqa: FBT001 - a callback
-        """Show the worker whether the lifespans are exiting. Thread-safe."""
-        self.flags[SharedFlag.IS_EXITING_LIFESPANS] = is_exiting
-
     async def acheck(self, wait: ResultWait) -> None:
         """Like `check`, for a task that runs an event loop of its own."""
         self.check(wait)

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from echomq._utils.remote_errors import rebuild_exception
-from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.retry import Backoff
 from echomq.engine.worker.execution.progress import ProgressSender, fit_progress
@@ -22,6 +21,7 @@ from echomq.features.steps.attempt import StepBackend
 from echomq.features.steps.replay import JournalReply, Replay
 from echomq.features.steps.sync import request_journal
 from echomq.features.task_processes.ipc import SharedFlag, UpdateReply, UpdateRequest
+from echomq.features.task_processes.loading import AppParts
 from echomq.features.workflows.handle import WorkflowBackend
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord
@@ -67,7 +67,7 @@ class IpcContextBackend(StepBackend):
         backoff: Backoff,
         flags: mmap.mmap,
         lifespan_resources: LifespanResources,
-        app: EchoMQ | None,
+        app: AppParts | None,
     ) -> None:
         super().__init__(workflow_backend, keys, backoff)
         self.lifespan_resources = lifespan_resources
@@ -137,9 +137,9 @@ class IpcContextBackend(StepBackend):
             job.record_stop(reply.stop_event, reply.stop_message)
         return reply
 
-    def _write_from_fork(self, app: EchoMQ, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
+    def _write_from_fork(self, app: AppParts, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
         """Do what the fork of a task in a thread does: write to the server, except for output, which is lost."""
-        backend = state_of(app).backend
+        backend = app.backend
         runner, max_bytes = backend.sync.runner, backend.settings.max_payload_bytes
         journal: JournalReply = "lost"
         if request.kind == "progress":

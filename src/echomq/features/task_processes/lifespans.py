@@ -6,8 +6,9 @@ there exactly as in the worker process. A lifespan that names `queues` is never 
 
 import asyncio
 import contextlib
+import mmap
 import threading
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Coroutine, Iterable
 from concurrent.futures import Future, wait
 from contextvars import Context, copy_context
 from typing import Any, TypeVar
@@ -16,6 +17,7 @@ from echomq._utils.event_loop import check_monkey_patches, new_event_loop
 from echomq.engine.tasks.lifespans import Lifespan, LifespanResources
 from echomq.engine.worker.execution.dependencies import enter_lifespans
 from echomq.engine.worker.log import LOG
+from echomq.features.task_processes.ipc import SharedFlag
 
 T = TypeVar("T")
 
@@ -25,15 +27,15 @@ class ProcessLifespans:
 
     Args:
         lifespans: The application's lifespans.
-        on_exit: Called before the lifespans exit. A failure in a lifespan's `TaskGroup` can cause that at any time.
+        flags: Shows the worker when they exit. A failure in a lifespan's `TaskGroup` can cause that at any time.
 
     Attributes:
         resources: What the lifespans have yielded.
     """
 
-    def __init__(self, lifespans: Iterable[Lifespan], on_exit: Callable[[], None]) -> None:
+    def __init__(self, lifespans: Iterable[Lifespan], flags: mmap.mmap) -> None:
         self.resources = LifespanResources(lifespans)
-        self._on_exit = on_exit
+        self._flags = flags
         self._entered: Future[Context] = Future()
         self._closing = asyncio.Event()
         self._running: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
@@ -67,6 +69,7 @@ class ProcessLifespans:
             with contextlib.suppress(RuntimeError):  # The lifespans have already ended.
                 loop.call_soon_threadsafe(self._closing.set)
             thread.join()
+            self._flags[SharedFlag.IS_EXITING_LIFESPANS] = False
 
     def _unentered(self) -> list[str]:
         return [lifespan.name for lifespan in self.resources.skipped if not lifespan.queues]
@@ -94,7 +97,9 @@ class ProcessLifespans:
         async with contextlib.AsyncExitStack() as stack:
             await enter_lifespans(self.resources, (), stack, check=check_monkey_patches)
             self._entered.set_result(copy_context())
-            stack.callback(self._on_exit)
-            await self._closing.wait()
+            try:
+                await self._closing.wait()
+            finally:
+                self._flags[SharedFlag.IS_EXITING_LIFESPANS] = True
         if not self._entered.done():
             raise RuntimeError("A lifespan has failed, and an earlier lifespan has suppressed the exception")

@@ -2,15 +2,14 @@
 
 import importlib
 import importlib.util
+import mmap
 import operator
 import sys
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Sequence
 from types import ModuleType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
-from echomq.app import EchoMQ, state_of
-from echomq.engine.tasks.lifespans import LifespanResources
+from echomq.engine.tasks.lifespans import Lifespan, LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import RetryDefaults
 from echomq.engine.worker.execution.hooks import ProcessHooks
@@ -31,6 +30,16 @@ MAIN_MODULE_NAME: Final = "__mp_main__"
 """The name under which the worker's main script is imported, so that its `__main__` block does not run."""
 
 
+class AppParts(Protocol):
+    """What a task process uses of an application's `AppState`, which is defined in a higher layer."""
+
+    registry: MutableTaskRegistry
+    middleware: MiddlewareStack
+    lifespans: Sequence[Lifespan]
+    backend: Any
+    """The `ClientBackend`, which has the connections."""
+
+
 class LoadedTask(NamedTuple):
     """A task that is ready to run."""
 
@@ -40,7 +49,7 @@ class LoadedTask(NamedTuple):
     resources: LifespanResources
     kept: KeptAttempts | None
     """Runs the outcome hooks. None if the task has `executor="process"`."""
-    app: EchoMQ | None
+    app: AppParts | None
     """Connects the task's forks to the server. None if the task has `executor="process"`."""
 
 
@@ -52,7 +61,6 @@ class TaskCache:
         hooks: The process hooks that have been started.
         lifespans: The application's lifespans, from the first task that names no executor.
         kept: Runs the outcome hooks of the tasks that name no executor, from the first such task.
-        report_lifespans: Called with True when the lifespans begin to exit, and with False once `close` has ended them.
         retry_defaults: The worker's retry settings. Set by `load`.
     """
 
@@ -63,13 +71,13 @@ class TaskCache:
         self.hooks: dict[MiddlewareStack, ProcessHooks] = {}
         self.lifespans: ProcessLifespans | None = None
         self.kept: KeptAttempts | None = None
-        self.report_lifespans: Callable[[bool], None] = lambda _: None
         self._loader = loader
 
-    def load(self, request: LoadRequest) -> bool:
+    def load(self, request: LoadRequest, flags: mmap.mmap) -> bool:
         """Make a task ready to run. Returns False if it names no executor, and the application has no such task."""
         self.retry_defaults = request.retry_defaults
-        app = self._loader.load_app()
+        imported = self._loader.load_app()
+        app: AppParts | None = None if imported is None else imported._state  # noqa: SLF001 - as `state_of` does
         if not request.is_exclusive:
             task = app and app.registry.find(request.task_name)
             # A script may create its application, or import the task, under `if __name__ == "__main__":`.
@@ -78,7 +86,7 @@ class TaskCache:
         elif app is None:
             return False
         else:
-            resources = self._enter_lifespans(app, request)  # A lifespan can add tasks and middleware.
+            resources = self._enter_lifespans(app, request, flags)  # A lifespan can add tasks and middleware.
             if (task := app.registry.find(request.task_name)) is None:
                 return False
         _load_middleware(task, request.middleware, self._loader)
@@ -98,16 +106,15 @@ class TaskCache:
         """Exit the lifespans, and run the stop hooks."""
         if self.lifespans is not None:
             self.lifespans.close()
-            self.report_lifespans(False)  # noqa: FBT003 - a callback
         for started in self.hooks.values():
             started.stop()
 
-    def _enter_lifespans(self, app: EchoMQ, request: LoadRequest) -> LifespanResources:
+    def _enter_lifespans(self, app: AppParts, request: LoadRequest, flags: mmap.mmap) -> LifespanResources:
         if self.lifespans is None:
-            self._start_hooks(state_of(app).middleware)
-            self.lifespans = ProcessLifespans(state_of(app).lifespans, partial(self.report_lifespans, True))  # noqa: FBT003
+            self._start_hooks(app.middleware)
+            self.lifespans = ProcessLifespans(app.lifespans, flags)
             self.lifespans.enter(request.lifespan_timeout_s)
-            self.kept = KeptAttempts(state_of(app).middleware, self.lifespans)
+            self.kept = KeptAttempts(app.middleware, self.lifespans)
             finish_logging_setup()
         return self.lifespans.resources
 
@@ -140,14 +147,14 @@ class ModuleLoader:
         self._main_package = main_package
         self._main_module: ModuleType | None = None
 
-    def load_app(self) -> EchoMQ | None:
+    def load_app(self) -> Any:
         """Import the application and its tasks. Returns None if the worker's script only creates it when it is run."""
         if self._app_target is None:
             return None
         module, _, attribute = self._app_target.partition(":")
         app_module = self.load(module)
         try:
-            app: EchoMQ = operator.attrgetter(attribute)(app_module)
+            app = operator.attrgetter(attribute)(app_module)
         except AttributeError:
             return None
         app.registry.load()

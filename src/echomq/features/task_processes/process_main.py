@@ -110,7 +110,6 @@ def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
     """Answer requests until the worker closes the socket."""
     # When a task waits for another job's result, ask the worker whether that wait is a deadlock.
     DEADLOCK_CHECK.set(channel)
-    tasks.report_lifespans = channel.report_lifespans
     # The usual size of the process, against which `_trim_if_grown` measures growth.
     normal_bytes = 0
     folder, cpu, code = _WorkingDirectory(), _CpuMeter(), CodeCheck()
@@ -126,7 +125,7 @@ def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
             continue
         cpu.started_at = process_time()
         if isinstance(request, LoadRequest):
-            result = _load(request, tasks, code)
+            result = _load(request, channel.flags, tasks, code)
             folder.remember()  # An import or a lifespan changes the working directory for good.
         else:
             result = run_attempt(request, channel, tasks, cpu.programs)
@@ -210,20 +209,20 @@ def _trim_if_grown(normal_bytes: int) -> int:
     return allocated_bytes()
 
 
-def _load(request: LoadRequest, tasks: TaskCache, code: CodeCheck) -> RunResult:
+def _load(request: LoadRequest, flags: mmap.mmap, tasks: TaskCache, code: CodeCheck) -> RunResult:
     if request.expected_files is None:
-        return _load_task(request, tasks)
+        return _load_task(request, flags, tasks)
     code.expect(request.expected_files)
     if (changed_file := code.find_changed_file()) is not None:
         return RunResult(request.run_id, changed_file=changed_file)
-    result = _load_task(request, tasks)
+    result = _load_task(request, flags, tasks)
     result.changed_file = code.find_changed_file()  # A deployment may have begun during the import.
     return result
 
 
-def _load_task(request: LoadRequest, tasks: TaskCache) -> RunResult:
+def _load_task(request: LoadRequest, flags: mmap.mmap, tasks: TaskCache) -> RunResult:
     try:
-        if not tasks.load(request):
+        if not tasks.load(request, flags):
             return RunResult(request.run_id, is_missing=True)
     except BaseException as error:
         return RunResult(request.run_id, error=capture_error(error))
