@@ -51,6 +51,11 @@ async def progress_of(job: JobHandle[Any]) -> object:
     return json.loads((await job.astatus()).progress or b"null")
 
 
+async def check_place(tasks: ModuleType, executor: str) -> None:
+    """Check that the worker has not fallen back to its own process."""
+    assert await result_of(await tasks.by_name("added").aenqueue()) is (executor == "default")
+
+
 async def enqueue_each(task: Task[..., Any], values: Iterable[str]) -> list[JobHandle[Any]]:
     return await task.aenqueue_many([task.message(value) for value in values])
 
@@ -115,6 +120,7 @@ async def test_context_large_values_and_child_processes(
     server: RealServer, tasks: ModuleType, tmp_path: Path, executor: str
 ) -> None:
     async with start(server, executor) as worker:
+        await check_place(tasks, executor)
         job = await tasks.describe.options(lane="acme", headers={"trace": "t1"}).aenqueue()
         described = await result_of(job)
         assert await result_of(tasks.get_lane.handle(described.pop("child"))) == "acme"
@@ -176,6 +182,7 @@ async def test_batch_is_timed_out_cancelled_and_shut_down(server: RealServer, ta
     timed_out = await enqueue_each(tasks.spoil, ("first", "healthy", "loop"))
     async with start(server, executor) as worker:
         assert [await result_of(job) for job in timed_out] == [1, 2, 2]
+        await check_place(tasks, executor)
 
         cancelled, other = await enqueue_each(tasks.watch, "ab")
         await worker.wait_for_output("watching")
