@@ -124,7 +124,8 @@ async def test_process_that_replaces_itself_does_not_set_stopping(
     server: RealServer, signalled: ModuleType, gate: Path
 ) -> None:
     jobs = [await task.aenqueue(str(gate)) for task in (signalled.until_stopping, signalled.until_stopping_in_process)]
-    async with start_signalled_worker(server, "--max-jobs", "2", "--preload") as worker:
+    pool = ("--processes", "auto", "--process-pool-size", "2")
+    async with start_signalled_worker(server, *pool, "--max-jobs", "2", "--preload") as worker:
         await worker.wait_for_output("started", times=2)
         await worker.wait_for_log(") started", times=2)
         await asyncio.to_thread(gate.touch)
