@@ -27,7 +27,10 @@ class Emitter:
             emit = Emit(start=self._kernel.now, serial=self._run.serial, owner=owner, place=place, value=value)
             emit.branch = branch
             self._history.add(emit)
-            await self._ctx.aemit(value)
+            try:
+                await self._ctx.aemit(value)
+            finally:
+                emit.end = self._kernel.now
 
 
 async def follow(handle: JobHandle[Any], read: Read, kernel: Kernel) -> None:

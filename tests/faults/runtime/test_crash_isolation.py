@@ -1,7 +1,6 @@
 """Only the job that crashes a process of `echomq worker` is dead-lettered for it."""
 
 import asyncio
-import contextlib
 import importlib
 import os
 import signal
@@ -245,9 +244,8 @@ class TestSuspect:
         async with run_worker(server, *flags) as worker:
             await worker.wait_for_output(f"started {healthy.job_id}")
             too_large = await tasks.never_fit.aenqueue()
-            with contextlib.suppress(TimeoutError):  # Time enough to start another process, which must not happen.
+            with pytest.raises(TimeoutError):  # A kill now would dead-letter the healthy job.
                 await asyncio.wait_for(worker.wait_for_output("out of memory"), 2.5)
-                worker.signal_tree(signal.SIGKILL)
             await asyncio.to_thread(hold.unlink)
             await worker.wait_for_output("out of memory")
             await wait_for_counts(tasks.app.ajobs("default"), completed=1)

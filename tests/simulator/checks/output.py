@@ -142,7 +142,8 @@ def stale_attempts_add_no_chunks(facts: Facts) -> Iterator[str]:
             if any(run.serial > emit.serial and run.start < emit.start for run in job.runs):
                 yield f"run {emit.serial} of {job} added {emit.place} after the next had started"
         for first, second in pairwise(seen) if all(chunk.part is not None for chunk in read.chunks) else ():
-            if first is second or (first.serial, first.start) > (second.serial, second.start):
+            # In a task process a call takes time, and the calls of two branches can overlap.
+            if first is second or (first.serial, first.start) > (second.serial, second.end):
                 yield f"{second.place} of run {second.serial} of {job} was stored late or twice"
 
 

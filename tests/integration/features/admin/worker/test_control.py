@@ -49,7 +49,7 @@ class Gate:
         self.passes = threading.Semaphore(0)
         self.running: list[None] = []
 
-        @app.task(name="wait")
+        @app.task(name="wait", executor="thread")
         def wait() -> None:
             self.running.append(None)
             self.passes.acquire(timeout=WAIT_TIMEOUT_S)  # password="hunter2"
