@@ -42,6 +42,6 @@ def test_keeps_only_the_attempts_that_a_hook_may_need(
     stack = MiddlewareStack()
     stack.add(OpenTelemetryMiddleware())
     stack.add(type("Hooks", (Middleware,), {hook: lambda *_: None})())
-    kept = KeptAttempts(stack, ProcessLifespans(()))
+    kept = KeptAttempts(stack, ProcessLifespans((), Mock()))
     job = ActiveJob(JobId.smallest_at(1_800_000_000_000), Token(1), None, None)
     assert [name for name, result in OUTCOMES.items() if kept.keep([(job, result)], [], Mock())] == expected
