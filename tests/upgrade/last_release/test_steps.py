@@ -22,6 +22,15 @@ def count() -> int:
     runs.append(1)
     return len(runs)
 """
+SHARED_STATE = """
+import pathlib, threading
+from echomq import EchoMQ
+app, both = EchoMQ(), threading.Barrier(2)
+@app.task(max_attempts=1)
+def meet() -> None:
+    both.wait(5)
+    pathlib.Path("met").touch()
+"""
 DASHBOARD_SETTINGS = """
 INSTALLED_APPS += ["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions"]
 MIDDLEWARE = [
@@ -170,3 +179,23 @@ with Worker(app):
             run(NEW, "-c", program, ECHOMQ_URL=server.url, ECHOMQ_NAMESPACE="broken")
 
         run(NEW, "-c", program.replace(".options(job_id=job.job_id)", ""), ECHOMQ_URL=server.url)
+
+
+def test_jobs_that_share_module_state(tmp_path: Path) -> None:
+    step, burst = "Keep threads if your jobs share state", ("-m", "echomq", "worker", "tasks:app", "--burst")
+    (tmp_path / "tasks.py").write_text(SHARED_STATE, "utf-8")
+
+    def meet(python: Path, url: str) -> None:
+        run(python, "-c", "from tasks import meet; meet.enqueue(), meet.enqueue()", cwd=tmp_path, ECHOMQ_URL=url)
+        run(python, *burst, cwd=tmp_path, ECHOMQ_URL=url)
+        run(python, "-c", "import os; os.remove('met')", cwd=tmp_path)
+
+    with valkey_server() as server:
+        meet(OLD, server.url)
+        with broken_until(step, "No such file or directory: 'met'"):
+            meet(NEW, server.url)
+
+        replace(
+            tmp_path / "tasks.py", "EchoMQ()", "EchoMQ({})".format(quote(step, 'task_defaults={"executor": "thread"}'))
+        )
+        meet(NEW, server.url)
