@@ -243,9 +243,10 @@ class TestSuspect:
         await make_suspect(tasks, healthy)
         async with run_worker(server, *flags) as worker:
             await worker.wait_for_output(f"started {healthy.job_id}")
-            too_large = await tasks.never_fit.aenqueue()
+            too_large, processes = await tasks.never_fit.aenqueue(), children_of(worker.pid)
             with pytest.raises(TimeoutError):  # A kill now would dead-letter the healthy job.
                 await asyncio.wait_for(worker.wait_for_output("out of memory"), 2.5)
+            assert children_of(worker.pid) == processes
             await asyncio.to_thread(hold.unlink)
             await worker.wait_for_output("out of memory")
             await wait_for_counts(tasks.app.ajobs("default"), completed=1)

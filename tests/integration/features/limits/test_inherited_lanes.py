@@ -108,7 +108,7 @@ async def test_waiting_with_every_slot_of_a_lane_is_a_deadlock(
     async def child() -> str:
         return "done"
 
-    @app.task(name="parent", queue=queue)
+    @app.task(name="parent", queue=queue, executor="thread")
     def parent() -> str:
         workflow = chain(child.options(lane=None).node(), child.node())
         try:
