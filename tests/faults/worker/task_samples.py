@@ -97,7 +97,7 @@ def wait_for_file(path: str) -> None:
         time.sleep(0.005)
 
 
-@app.task
+@app.task(executor="thread")
 def crash_worker(ctx: Context, trigger_file: str) -> None:
     """Exit the worker process once the file exists."""
     emit(f"start {ctx.job_id} {ctx.attempt}")
@@ -113,7 +113,7 @@ def run_healthy(ctx: Context, finish_file: str) -> str:
     return "done"
 
 
-healthy_sync = app.task(name="healthy_sync")(run_healthy)
+healthy_sync = app.task(name="healthy_sync", executor="thread")(run_healthy)
 healthy_cpu = app.task(name="healthy_cpu", executor="process")(run_healthy)
 
 
