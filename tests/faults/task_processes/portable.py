@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from echomq import BatchItem, Context, Depends, EchoMQ, Secret, Snooze, Task, current_job
+from echomq.errors import InvalidTaskError
 from echomq.features.task_processes import task_process
 from echomq.features.task_processes.ipc import IS_TASK_PROCESS
 from echomq.tasks import Middleware
@@ -76,6 +77,15 @@ class Tagger(Middleware):
     def around(self, ctx: Context) -> Iterator[None]:
         ctx.state["tag"] = "from a lifespan"
         yield
+        if "uncommitted" in ctx.state:
+            say(f"committed {ctx.state['uncommitted']}")
+
+    def on_failure(self, ctx: Context, error: BaseException) -> None:
+        if ctx.task == refuse.name:
+            try:
+                ctx.step("refund", say, "hook's step ran")
+            except InvalidTaskError:
+                say("hook's step was refused")
 
 
 @app.lifespan
@@ -194,6 +204,20 @@ def describe(ctx: Context) -> dict[str, Any]:
         "key": str(uuid.UUID(ctx.idempotency_key("add"))) == ctx.idempotency_key("add"),
         "child": str(get_lane.enqueue().job_id),
     }
+
+
+@app.task
+def give_way(ctx: Context, to: str) -> None:
+    """Return early, and leave the commit to the middleware."""
+    say(f"waiting for {to}")
+    while not getattr(ctx, to):
+        time.sleep(0.01)
+    ctx.state["uncommitted"] = to
+
+
+@app.task(max_attempts=1)
+def refuse() -> None:
+    raise ValueError("refused")
 
 
 @app.task

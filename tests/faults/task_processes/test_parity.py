@@ -148,6 +148,29 @@ async def test_context_large_values_and_child_processes(
 
 
 @everywhere
+async def test_middleware_sees_an_early_return_and_hooks_cannot_use_steps(
+    server: RealServer, tasks: ModuleType, executor: str
+) -> None:
+    async with start(server, executor) as worker:
+        await tasks.refuse.aenqueue()
+        assert "was refused" in await worker.wait_for_output("hook's step")
+
+        cancelled = await tasks.give_way.aenqueue("cancelled")
+        await worker.wait_for_output("waiting for cancelled")
+        await cancelled.acancel()
+        with pytest.raises(JobCancelledError):
+            await result_of(cancelled)
+
+        released = await tasks.give_way.aenqueue("stopping")
+        await worker.wait_for_output("waiting for stopping")
+        worker.signal(signal.SIGTERM)
+        assert await worker.exit_code() == 0
+    assert [line.split()[1] for line in worker.out if "committed" in line] == ["cancelled", "stopping"]
+    status = await released.astatus()
+    assert (status.state, status.error) == (JobState.PENDING, None)
+
+
+@everywhere
 async def test_each_job_of_a_batch_has_its_own_outcome(server: RealServer, tasks: ModuleType, executor: str) -> None:
     in_task_process = executor == "default"
     values = ("good", "retry", "forgotten", "fail", "error", "invalid")

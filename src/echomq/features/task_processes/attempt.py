@@ -150,9 +150,12 @@ def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, 
     flags, result = channel.flags, RunResult(request.run_id)
     backend = _create_backend(loaded, request, channel, backoff, request.run_id)
 
-    def encode_result(value: object) -> bytes | None:
+    def encode_result(value: object) -> bytes | BaseException | None:
         if not job.return_completes():
-            raise (JobTimeoutError if job.has_timed_out else asyncio.CancelledError)(job.stop_message)
+            stop = (JobTimeoutError if job.has_timed_out else asyncio.CancelledError)(job.stop_message)
+            if job.is_process_task:
+                raise stop
+            return stop  # As in a thread, the `around` hooks see a return, and so commit the work that is done.
         job.result = value
         encoded = invoker.encode_result(job, value)
         if encoded is None and value is not None and request.needs_result and not (kept and kept.keeps_successes):
@@ -164,9 +167,12 @@ def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, 
 
     with job.allow_interrupt(), _SignalGuard(job, flags):
         try:
-            result.value = middleware.call_sync(invoker, job, Context(job, backend), encode_result)
+            outcome = middleware.call_sync(invoker, job, Context(job, backend), encode_result)
         except BaseException as error:
             raise backend.conclude(job, error)  # noqa: B904 - it is usually `error` itself, whose cause must stay
+    if isinstance(outcome, BaseException):
+        raise outcome
+    result.value = outcome
     if job.recorded_retry is not None:
         cause, delay_ms = job.recorded_retry
         result.recorded_retry = (capture_error(cause), delay_ms)

@@ -20,6 +20,7 @@ from echomq.engine.tasks.context import Context, ContextBackend
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack, needs_original
 from echomq.engine.worker import sentry
 from echomq.engine.worker.attempt.outcome import BuryAction, RetryAction
+from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution.hooks import HookCall, await_hooks, call_hooks, hook_name
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.tracebacks import clear_locals
@@ -106,6 +107,7 @@ class KeptAttempts:
         return bool(self._hooks["on_retry"] or (is_final and self._find_hooks("on_failure")))
 
     def _call(self, job: ActiveJob, call: HookCall, backend: ContextBackend) -> None:
+        job.apply(Event.EXIT)  # As in the worker process, the hooks get an attempt that has ended.
         CURRENT_JOB.set(job)
         DEADLOCK_CHECK.set(None)  # That check is for a job that has a slot.
         sentry.enter_scope(job)
