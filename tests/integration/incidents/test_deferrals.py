@@ -22,7 +22,7 @@ from echomq.engine.worker.ack.deferrals import DeferralTracker
 from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.job import ActiveJob
 from echomq.features.admin.inspection.health import HealthFinding
-from echomq.features.task_processes.process_pool import ProcessPool
+from echomq.features.task_processes.task_process import TaskProcess
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
@@ -90,7 +90,7 @@ def provoke(reason: DeferReason, app: EchoMQ, server: RealServer, monkeypatch: p
     jobs = app.jobs("mail")
     job_id = jobs.enqueue(json.dumps({"task": TASK, "args": {}} | ENVELOPES.get(reason, {})).encode()).job_id
     if reason is DeferReason.NO_PROCESS:
-        monkeypatch.setattr(ProcessPool, "_spawn", AsyncMock(return_value=None))
+        monkeypatch.setattr(TaskProcess, "start", AsyncMock(side_effect=BlockingIOError))
     elif reason is DeferReason.CRASH_SUSPECT:
         server.execute("HSET", f"{jobs.keys.base.decode()}job:{job_id}", "attempts", "1", "crashes", "99")
         monkeypatch.setattr(Isolation, "acquire", AsyncMock(return_value=False))
