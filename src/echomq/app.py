@@ -827,7 +827,7 @@ class EchoMQ:
     def add_middleware(self, middleware: Middleware) -> None:
         """Add hooks for enqueueing and running jobs. The first middleware added is the outermost.
 
-        Call this at import time, so that the subprocesses of process tasks get the middleware too.
+        Call this at import time, so that task processes get the middleware too.
 
         Raises:
             InvalidOptionError: The object is not a `Middleware`, or one of its hooks is invalid.

@@ -577,7 +577,7 @@ class JobTimeoutError(BaseException):
 
 
 class TaskProcessExitedError(EchoMQError):
-    """The subprocess running a process task exited before the task finished.
+    """The task process that was running a job exited before the task finished.
 
     Attributes:
         reason: How it exited.

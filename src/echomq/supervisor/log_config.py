@@ -53,7 +53,7 @@ def configure_logging(log_format: LogFormat, level: str, *, log_completed: bool,
     os.environ.pop(SETUP_HOOK_VARIABLE, None)
     if log_format is LogFormat.NONE:
         return
-    # The subprocesses that run process tasks inherit the settings through the environment.
+    # Task processes inherit the settings through the environment.
     os.environ[SETUP_HOOK_VARIABLE] = f"{__name__}:{configure_task_process_logging.__name__}"
     os.environ[_SETTINGS_VARIABLE] = f"{log_format.value} {level}"
 

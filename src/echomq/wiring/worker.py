@@ -5,7 +5,7 @@ schedules and limits on the server, starts the background services, and runs the
 stack then closes everything in reverse order.
 
 A *consumer* fetches and runs the jobs of one queue, or of one *shard* if the queue is spread over a cluster. A *slot*
-is the capacity to run one job. A *task process* is a subprocess for tasks with `executor="process"`.
+is the capacity to run one job. A *task process* is a subprocess that runs one `def` job at a time.
 
 `echomq worker` runs a *supervisor* process, which starts one or more worker processes with a `Worker` in each. Those
 processes are each other's *siblings*, and share the slots. A worker that an application runs itself has neither.
@@ -142,9 +142,10 @@ class Supervision(Struct, frozen=True):
 class Worker:
     """Runs an app's tasks.
 
-    Async tasks run on the event loop, sync tasks in threads and process tasks in subprocesses. In production,
-    start workers with `echomq worker`. Use this class to run a worker in your own process or in a test. An
-    in-process worker has no supervisor, so it cannot stop a stuck thread or a blocked event loop.
+    In production, start workers with `echomq worker`. Use this class to run a worker in your own process or in a test.
+    Async tasks then run on the event loop, tasks with `executor="process"` in subprocesses, and other `def` tasks in
+    threads, one job at a time unless they have `executor="thread"`. An in-process worker has no supervisor, so it
+    cannot stop a stuck thread or a blocked event loop.
 
     `stop`, `metrics` and `current_report` are thread-safe. Everything else must be used from the worker's event loop.
 
@@ -966,7 +967,7 @@ def _warn_about_inherited_context() -> None:
 def _check_tasks(app: EchoMQ, *, checks_imports: bool) -> None:
     if IS_TASK_PROCESS.is_set():
         raise RuntimeError(
-            "Cannot start a worker in the subprocess of a process task. These subprocesses import the main script,"
+            "Cannot start a worker in a task process. These subprocesses import the main script,"
             ' so start the worker under `if __name__ == "__main__":`.'
         )
     state_of(app).registry.check()

@@ -330,7 +330,7 @@ class ActiveJob(AttemptState):
     recorded_retry: tuple[Any, int] | None = None
     """The error and the delay in milliseconds, if the handler has enqueued another job as its retry.
 
-    The error of a process task is an `ExceptionInfo`.
+    An error from a task process is an `ExceptionInfo`.
     """
     action: AckAction | None = None
     """The acknowledgement to send, such as a completion or a retry. None until the handler has exited."""

@@ -1,1 +1,1 @@
-"""Task processes, which run the tasks that have `executor="process"`."""
+"""Task processes, the subprocesses that run one `def` job at a time."""

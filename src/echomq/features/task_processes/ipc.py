@@ -1,4 +1,4 @@
-"""Messages between a worker and its task processes, the subprocesses that run tasks with `executor="process"`.
+"""Messages between a worker and its task processes.
 
     worker                      task process
     LoadRequest ------------->                  before the process's first job of each task

@@ -1,12 +1,13 @@
-"""The entry point of a task process, which runs the jobs of `executor="process"` tasks one at a time for its worker.
+"""The entry point of a task process, which runs one `def` job at a time for its worker.
 
-The worker's `ProcessPool` starts the process. It is a fresh interpreter, or with `--preload` a fork that already has
-the application. `main` answers two requests on a socket: a `LoadRequest` imports a task, and a `RunRequest` runs one
-attempt. The worker keeps the lease and acknowledges the job. This process encodes the result and applies the retry
-policy, so that arbitrary objects never cross the process boundary.
+The worker's `ProcessPool` starts the process. It is a fork of the template, a fresh interpreter, or with `--preload` a
+fork that already has the application. `main` answers requests on a socket: a `LoadRequest` imports a task, a
+`RunRequest` runs one attempt, and a `HookRequest` runs outcome hooks. The worker keeps the lease and acknowledges the
+job. This process encodes the result and applies the retry policy, so that arbitrary objects never cross the process
+boundary.
 
-The two processes also share a little memory, called `flags`. To stop a job, the worker writes the reason there and
-sends `INTERRUPT_SIGNAL`.
+The two processes also share a little memory, called `flags`. To stop a job, the worker writes the reason there. To
+raise an exception in the task, it also sends `INTERRUPT_SIGNAL`.
 
 When the worker dies, the process kills its own process group, so programs started by a task do not outlive the worker.
 """

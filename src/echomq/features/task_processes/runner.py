@@ -1,4 +1,4 @@
-"""The worker's side of running a job in a task process, a subprocess for tasks with `executor="process"`.
+"""The worker's side of running a job in a task process.
 
 A `ProcessAttempt` gets a process from the pool, and turns its job into a `RunRequest`. While the task runs, its calls
 of `ctx.progress`, `ctx.emit` and `ctx.step` come back as `UpdateRequest` messages, which the worker carries out on the

@@ -77,7 +77,7 @@ class Effect(StrEnum):
     DEQUEUE = auto()
     """Take the job out of the run queue."""
     INTERRUPT = auto()
-    """Raise an exception in the handler. A thread that is not `interruptible` only gets one for a timeout."""
+    """Raise an exception in the handler. A handler that `is_cooperative` only gets one for a timeout."""
     START_CANCEL_TIMER = auto()
     """Schedule `CANCEL_TIMEOUT`."""
     FORCE_CANCEL = auto()

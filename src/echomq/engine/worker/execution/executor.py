@@ -253,7 +253,7 @@ class Executor:
     async def wait_for_healthy_jobs(self) -> None:
         """Wait like `wait_idle(ignore_stuck=True)`, and also for the cancelled threads that have not timed out.
 
-        Such a thread is in `stuck`, but most sync tasks simply run to their end after a cancellation.
+        Such a thread is `interruptible` and in `stuck`, but may only be blocked in a call or cleaning up.
         """
         await self.wait_idle(ignore_stuck=True)
         while any(job.asyncio_task is None and not job.has_timed_out for job in self.stuck):

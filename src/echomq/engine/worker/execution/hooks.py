@@ -42,7 +42,7 @@ _HandedOver = asyncio.Future[Collection[str]] | None
 
 
 class EncodedResult(NamedTuple):
-    """The return value of a process task, which is only decoded if a hook needs it."""
+    """A return value from a task process, which is only decoded if a hook needs it."""
 
     data: bytes | None
 
