@@ -52,7 +52,7 @@ async def test_released_job_expires_whether_or_not_it_had_started(
 ) -> None:
     samples.register_tasks(app)
     monkeypatch.setattr(ServerClock, "cached_ms", lambda _: 1)
-    monkeypatch.setattr(ProcessDemand, "limit", lambda _: 10)  # Claim all four jobs at once.
+    monkeypatch.setattr(ProcessDemand, "limit", lambda *_: 10)  # Claim all four jobs at once.
     started = await enqueue_expiring(app, queue, "async_task", 3_600_000, mode="first-waits")
     await enqueue_expiring(app, queue, "cpu_task", 3_600_000, mode="wait")
     waiting_for_process = await enqueue_expiring(app, queue, "cpu_task", 3_600_000, mode="quick")

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from echomq import Context, EchoMQ, JobCancelledError, JobFailedError, JobState, Rate, Worker
+from echomq import Context, EchoMQ, JobFailedError, JobState, Rate, Worker
 from echomq.protocol import Failed, StoredState
 from echomq.protocol.records import Token
 from echomq.tasks import BatchItem
