@@ -16,6 +16,7 @@ from typing import Final
 
 from echomq._utils.event_loop import run_coroutine
 from echomq.engine.tasks.retry import ControlFlow
+from echomq.engine.worker.execution.ambient import adopt_flask_app, find_flask_app
 from echomq.errors import JobTimeoutError
 from echomq.features.transactions.deferred import CALLER_LOOP
 from echomq.testing.drain import DrainReport, hide_event_loop
@@ -91,10 +92,11 @@ class EagerRunner:
                 run_coroutine(self._arun(new_jobs), "enqueue")
 
     async def _arun(self, new_jobs: int = 0) -> None:
-        depth = _DEPTH.get()
+        depth, flask_app = _DEPTH.get(), find_flask_app()
 
         async def drain() -> DrainReport:
             _DEPTH.set(depth)
+            adopt_flask_app(flask_app)  # Each job gets a new context of that application.
             # Another coroutine's drain may have claimed the caller's job. Wait for that drain, so that the job has
             # finished when the caller continues.
             while not depth and asyncio.get_running_loop() in self._draining_loops:  # noqa: ASYNC110 - an event is tied to one loop

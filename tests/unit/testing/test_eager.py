@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
+import flask
 import pytest
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
@@ -54,6 +55,11 @@ def approve(ctx: Context) -> None:
     ctx.options(undo=lambda _: seen.append(-1)).step("first", lambda: 1)
     ctx.wait_for_signal("go", timeout=60)
     ctx.step("second", divide.enqueue, 2)
+
+
+@app.task
+def read_flask_context() -> str:
+    return f"{flask.current_app.name} {flask.g.get('user')}"
 
 
 @pytest.fixture(autouse=True)
@@ -241,3 +247,9 @@ async def test_async_commit_runs_jobs_on_the_callers_loop() -> None:
             assert not loops
     await engine.dispose()
     assert loops == [asyncio.get_running_loop()]
+
+
+def test_job_has_its_own_context_of_the_callers_flask_application() -> None:
+    with flask.Flask("shop").app_context():
+        flask.g.user = "ada"
+        assert read_flask_context.enqueue().result() == "shop None"
