@@ -599,8 +599,8 @@ class Executor:
         assert self._processes is not None
         job.process = self._processes.create(job, invoker, self._process_events)
         self.awaiting_process.add(job)
-        self._end_preparation(job, may_wait=True)
         job.process.acquire()
+        self._end_preparation(job, may_wait=True)  # Not sooner, or the fetchers would count the job nowhere.
         if job in self.awaiting_process:
             self._owner.limit_wait()
 
