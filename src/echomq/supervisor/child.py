@@ -36,6 +36,7 @@ from echomq.features.task_processes.fork_server import ForkedChild
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import (
+    CONTROL_VERSION,
     Assignment,
     CredentialsUpdate,
     HealthRequest,
@@ -152,7 +153,7 @@ class ChildProcess:
             files.callback(os.close, assignment_fd)
             self.position = siblings.add(number)
             files.callback(siblings.remove, self.position)
-            assignment = Assignment(config, control, number - 1, self.position, os.getpid())
+            assignment = Assignment(config, control, number - 1, self.position, os.getpid(), CONTROL_VERSION)
             os.pwrite(assignment_fd, msgspec.json.encode(assignment), 0)
             process.send_files(self._table.fd, siblings.fd, lock_fd, self._crash_fd, assignment_fd)
             self._files = files.pop_all()

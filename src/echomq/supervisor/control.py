@@ -34,6 +34,8 @@ from echomq.supervisor.exit import ExitReport
 from echomq.supervisor.health import HealthReport
 from echomq.supervisor.metrics_report import MetricsReport
 
+CONTROL_VERSION: Final = 2
+"""Increase this when a supervisor of the previous release would misread the messages or the shared memory."""
 _SEND_TIMEOUT_S: Final = 10
 
 
@@ -46,6 +48,7 @@ class Assignment(msgspec.Struct, frozen=True):
         index: The process's `ECHOMQ_PROCESS_INDEX`. A replacement gets the index of the process that it replaces.
         position: The process's row in the `SiblingTable`, the shared memory in which the processes see each other.
         supervisor_pid: The supervisor's pid. With `--preload`, the parent process may be the fork server instead.
+        control_version: The supervisor's `CONTROL_VERSION`. A deployment may have upgraded echomq since it started.
     """
 
     config: RuntimeConfig
@@ -53,6 +56,7 @@ class Assignment(msgspec.Struct, frozen=True):
     index: int
     position: int
     supervisor_pid: int
+    control_version: int = 1
 
 
 class HealthRequest(msgspec.Struct, frozen=True, tag=True):

@@ -106,6 +106,23 @@ async def test_burst_after_a_change_runs_the_old_release(project: Project, setup
         assert (release, pid in children_of(worker.pid)) == ("three", False)
 
 
+async def test_process_of_an_upgraded_echomq_does_not_serve_the_old_supervisor(project: Project) -> None:
+    project.write("one")
+    (site := project.folder / "site").mkdir()
+    path = os.pathsep.join(filter(None, [str(site), os.environ.get("PYTHONPATH")]))
+    async with start_default_worker(project.url, app="pulled:app", cwd=project.folder, PYTHONPATH=path) as worker:
+        first = await project.run()
+        [old] = children_of(worker.pid)
+        (site / "sitecustomize.py").write_text("from echomq.supervisor import control; control.CONTROL_VERSION += 1")
+        worker.signal(signal.SIGUSR2)
+        await worker.wait_for_log("Restart the worker")
+        await worker.wait_for_log("the old process is still serving")
+        assert await project.run() == first
+
+        os.kill(old, signal.SIGKILL)
+        assert await worker.exit_code() != 0  # So that the platform starts a new supervisor.
+
+
 @pytest.mark.parametrize("setup", ["", pytest.param(BROKEN, marks=pytest.mark.extended)], ids=["edited", "broken"])
 async def test_job_that_needs_a_task_process_has_the_worker_process_replaced(project: Project, setup: str) -> None:
     project.executor = "process"

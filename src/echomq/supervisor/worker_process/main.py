@@ -76,6 +76,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.protocol.scripts import preload_sources
 from echomq.supervisor.control import (
+    CONTROL_VERSION,
     Assignment,
     ControlChannel,
     CredentialsUpdate,
@@ -162,6 +163,7 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     # An import error is kept for `_run` to report, because the control channel is only set up after the fork.
     imported: _Import | BaseException
     try:
+        _check_supervisor(start.assignment)
         code = None if config.preload else CodeFiles()
         app = load_app(config.app)
         if code is not None:
@@ -179,6 +181,14 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     finally:
         if template is not None:
             template.close()
+
+
+def _check_supervisor(assignment: Assignment) -> None:
+    """Raise if the supervisor could neither renew this process's leases nor recover its jobs."""
+    if assignment.control_version != CONTROL_VERSION:
+        raise ValidationError(
+            "The installed version of echomq has changed since this worker started. Restart the worker."
+        )
 
 
 def _exit_if_patched(start: _Start) -> None:
