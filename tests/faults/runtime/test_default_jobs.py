@@ -89,6 +89,15 @@ async def test_setup_that_only_works_once_keeps_the_jobs_in_the_worker_process(
         assert (peak(worker), count_warnings(worker)) == (1, 1)
 
 
+async def test_background_task_of_a_lifespan_that_only_works_once_holds_up_no_job(
+    server: RealServer, unsafe: ModuleType, tmp_path: Path
+) -> None:
+    path = os.pathsep.join([str(ROOT), *sys.path])
+    async with start(server, cwd=tmp_path, LISTENS="background", PYTHONPATH=path) as worker:
+        await worker.wait_for_log("A lifespan has failed")
+        await results_of(await unsafe.wait.aenqueue_many([(OPEN,)] * 20))
+
+
 async def test_jobs_move_to_the_worker_process_and_back(server: RealServer, unsafe: ModuleType, tmp_path: Path) -> None:
     async def runs_elsewhere() -> bool:
         return await results_of([await unsafe.wait.aenqueue(OPEN)]) != [fallback]

@@ -1,19 +1,23 @@
 """Tasks that name no executor, and are only correct if they have their process to themselves."""
 
+import asyncio
 import importlib
 import os
 import re
 import signal
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from io import BytesIO
 from pathlib import Path
 
 from echomq import EchoMQ
 from echomq.features.task_processes import process_pool
 
-vars(process_pool)["_MIN_START_PAUSE_S"] = vars(process_pool)["_MAX_START_PAUSE_S"] = 0.5
+if "OUTAGE" in os.environ:  # As if the outage had lasted for hours.
+    vars(process_pool).update(_MIN_START_PAUSE_S=3600, _MAX_OUTAGE_PAUSE_S=0.5)
+else:
+    vars(process_pool).update(_MIN_START_PAUSE_S=0.5, _MAX_START_PAUSE_S=0.5)
 
 app = EchoMQ()
 
@@ -57,6 +61,21 @@ def serve() -> Iterator[None]:
             yield
     else:
         yield
+
+
+async def serve_in_background() -> AsyncIterator[None]:
+    async def run_server() -> None:
+        with listen():
+            await asyncio.Event().wait()
+
+    async with asyncio.TaskGroup() as group:
+        server = group.create_task(run_server())
+        yield
+        server.cancel()
+
+
+if os.environ.get("LISTENS") == "background":
+    app.lifespan(serve_in_background)
 
 
 @app.lifespan(queues=["model"], concurrency=2)

@@ -1,5 +1,6 @@
 """Tasks that wait, compute or take memory, for the tests of the pool's size. Sizes are in MiB."""
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -43,6 +44,15 @@ def compute(seconds: float = 0, gate: str = "/") -> int:
     end = time.process_time() + seconds
     while time.process_time() < end or not Path(gate).exists():
         sum(range(10_000))
+    return os.getpid()
+
+
+@app.task
+async def stall_loop(gate: str) -> int:
+    emit("stalling")
+    while not Path(gate).exists():  # noqa: ASYNC240 - blocking is the point
+        time.sleep(0.06)  # noqa: ASYNC251 - likewise
+        await asyncio.sleep(0)
     return os.getpid()
 
 

@@ -1,5 +1,6 @@
 """The pool of task processes of a real worker grows with the demand, and stays within the CPUs and the memory."""
 
+import asyncio
 import contextlib
 import importlib
 import os
@@ -114,6 +115,14 @@ class TestDemand:
             await results([await machine.tasks.wait_for_child.aenqueue()])
             await machine.finish(jobs)
 
+    async def test_pool_grows_while_a_job_slows_the_event_loop(self, machine: Machine) -> None:
+        async with machine.start() as worker:
+            stalling = await machine.tasks.stall_loop.aenqueue(str(machine.gate))
+            await worker.wait_for_output("stalling")
+            jobs = await machine.tasks.wait.aenqueue_many([(0, str(machine.gate))] * 2)
+            await worker.wait_for_output("waiting", times=2)
+            await machine.finish([stalling, *jobs])
+
     async def test_operator_raises_the_bound(self, machine: Machine) -> None:
         async with machine.start("--concurrency=1") as worker:
             jobs = await machine.tasks.wait.aenqueue_many([(0, str(machine.gate))] * 3)
@@ -141,6 +150,17 @@ class TestMemory:
             await worker.wait_for_log(LIMITED)
             assert len(await machine.finish(jobs)) == 1
         assert count(worker.log, "Replacing") == 0
+
+    async def test_growth_resumes_beside_a_long_job(self, machine: Machine) -> None:
+        async with machine.start() as worker:
+            long_job = await machine.tasks.wait.aenqueue(0, str(machine.gate))
+            await worker.wait_for_output("waiting")
+            create_cgroup(machine.root, 50 * MIB)
+            job = await machine.tasks.wait.aenqueue()
+            await worker.wait_for_log(LIMITED)
+            await asyncio.sleep(1.5)  # The worker releases the job, and finds that it may claim no other.
+            create_cgroup(machine.root, 2**20 * MIB)
+            assert await results([job]) != await machine.finish([long_job])
 
     async def test_processes_are_given_up_under_pressure(self, machine: Machine) -> None:
         async with machine.start() as worker:

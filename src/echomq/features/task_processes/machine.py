@@ -22,6 +22,7 @@ _MEMORY_FILES: Final = (
     (("memory.max", "memory.high"), "memory.current", ""),
     (("memory.limit_in_bytes",), "memory.usage_in_bytes", "total_"),
 )
+_CACHES: Final = ("active_file", "inactive_file", "slab_reclaimable")
 _NO_LIMIT_BYTES: Final = 2**60
 """Version 1 shows a number above this for a group without a limit."""
 
@@ -29,7 +30,7 @@ _NO_LIMIT_BYTES: Final = 2**60
 def available_memory(pids: Collection[int], root: Path = Path("/")) -> int | None:
     """Return the free bytes of the machine or the container, whichever has fewer, or None if nothing can be read.
 
-    Cached files count as free, because the system drops them when it needs room.
+    Cached files and directory entries count as free, because the system drops them when it needs room.
 
     Args:
         pids: If a control group shows a limit but not its use, these processes and their descendants count as the use.
@@ -59,7 +60,7 @@ def _read_free_bytes(directory: Path, measure_use: Callable[[], int]) -> Iterabl
         if (limit := min(filter(None, limits), default=_NO_LIMIT_BYTES)) >= _NO_LIMIT_BYTES:
             continue
         if usage := _read_number(directory / usage_name):
-            usage -= sum(stats.get(f"{prefix}{name}", 0) for name in ("active_file", "inactive_file"))
+            usage -= sum(stats.get(f"{prefix}{name}", 0) for name in _CACHES)
         yield max(0, limit - (usage or measure_use()))
 
 

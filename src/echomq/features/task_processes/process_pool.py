@@ -55,6 +55,8 @@ _SPAWN_RETRY_DELAY_S: Final = 1.0
 _NO_PROCESS_DEFER_MS: Final = 5_000
 _MIN_START_PAUSE_S: Final = 5.0
 _MAX_START_PAUSE_S: Final = 3600.0
+_MAX_OUTAGE_PAUSE_S: Final = 60.0
+"""The longest pause if a process has started before, which suggests that the cause will pass."""
 _FETCH_PAUSE_S: Final = 1.0
 """After a job gives up waiting for a process, how long the worker only claims jobs for free processes."""
 _IS_EXITING_LIFESPANS: Final = SharedFlag.IS_EXITING_LIFESPANS  # Looking up an enum member is slow in Python 3.11.
@@ -102,8 +104,9 @@ class Waiter(Protocol):
 class _StartPause:
     """The pause after failed starts. It doubles each time, because the cause may last, such as a port in use."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_s: float) -> None:
         self.failures = 0
+        self._max_s = max_s
         self._ends_at = -math.inf
 
     @property
@@ -112,7 +115,7 @@ class _StartPause:
 
     def record_failure(self) -> None:
         if self.is_over:  # Processes that were started together count once.
-            pause_s = min(_MIN_START_PAUSE_S * 2 ** min(self.failures, 20), _MAX_START_PAUSE_S)
+            pause_s = min(_MIN_START_PAUSE_S * 2 ** min(self.failures, 20), self._max_s)
             self._ends_at = SYSTEM_CLOCK.monotonic() + pause_s
             self.failures += 1
 
@@ -172,8 +175,8 @@ class ProcessPool:
         self._expected_bytes: int | None = None
         self._starting: set[asyncio.Task[BaseException | None]] = set()
         self._changed = asyncio.Event()  # Set when a start has ended, or a shutdown begins.
-        self._growth_pause = _StartPause()
-        self._exclusive_pause = _StartPause()  # Until the next try to regain `can_run_exclusive`.
+        self._growth_pause = _StartPause(_MAX_START_PAUSE_S)
+        self._exclusive_pause = _StartPause(_MAX_START_PAUSE_S)  # Until the next try to regain `can_run_exclusive`.
         self.busy = 0
         self._loop = asyncio.get_running_loop()
         self._fetch_pause: asyncio.TimerHandle | None = None
@@ -274,6 +277,8 @@ class ProcessPool:
             return
         if self._line:
             self._grow()
+        if self.busy:  # A pause or a cap may have ended, and the running jobs may take hours.
+            self._notify_listeners()
         if not (self.can_run_exclusive or self._starting) and self.size and self._exclusive_pause.is_over:  # noqa: SIM102
             # The cause may have been an outage, or the memory of the worker process that this one has replaced.
             if await self._scaler.explain_no_room(self._expected_bytes) is None and not self._is_stopping:
@@ -499,12 +504,12 @@ class ProcessPool:
             self._handle_failed_start(error, loads)
             return error
         self._starting.discard(asyncio.current_task())
-        has_exclusive = any(load.is_exclusive for load in loads)
-        if has_exclusive and not self.can_run_exclusive:
-            LOG.info("A task process has started, so tasks that name no executor run in task processes again")
+        if any(load.is_exclusive for load in loads):
+            if not self.can_run_exclusive:
+                LOG.info("A task process has started, so tasks that name no executor run in task processes again")
             self.can_run_exclusive = True
-            self._exclusive_pause = _StartPause()
-        self._growth_pause = _StartPause()
+            self._exclusive_pause = _StartPause(_MAX_OUTAGE_PAUSE_S)
+        self._growth_pause = _StartPause(_MAX_OUTAGE_PAUSE_S)
         self._scaler.add(process)
         self.idle.insert(0, process)
         self._trim()
@@ -550,6 +555,7 @@ class ProcessPool:
         if failed is not None and not any(load.is_exclusive for load in self._loads):
             self._loads = [*self._loads, failed]
         self.can_run_exclusive = False
+        self._scaler.start()  # It calls `maintain`. If no task declares a queue of this worker, `start` was not called.
         for waiter in [each for each in self._line if each.load.is_exclusive]:
             del self._line[waiter]
             waiter.on_error(EndAttempt(ReleaseAction()))
@@ -578,6 +584,9 @@ class ProcessPool:
             if isinstance(cause := rebuild_exception(result.error), InvalidTaskError):
                 raise cause
             raise EchoMQError(f"The import failed in a task process: {type(cause).__name__}: {cause!s:.500}") from cause
+        if request.is_exclusive and process.flags[_IS_EXITING_LIFESPANS]:
+            self._retire(process)
+            raise EchoMQError("A lifespan has failed in the background")
         if result.is_missing and request.task_name not in self.missing_tasks:
             self.missing_tasks.add(request.task_name)
             message = "Task %s runs in the worker process, one job at a time, because task processes do not register it"

@@ -10,11 +10,11 @@ import logging
 import math
 import os
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import run_in_thread
@@ -26,8 +26,6 @@ from echomq.features.task_processes.machine import MIB
 from echomq.features.task_processes.scaling import Cap, Memory, ProcessUse, Room, RunningJob
 from echomq.features.task_processes.subprocesses import available_cpus
 from echomq.features.task_processes.task_process import TaskProcess
-
-T = TypeVar("T")
 
 _SAMPLE_INTERVAL_S: Final = 0.025
 _SAMPLES_BEFORE_GROWTH: Final = 5
@@ -199,7 +197,7 @@ class Scaler:
         """Return why a first process does not fit, if it does not. By default, it is as large as this process."""
         resident = machine.resident_bytes(os.getpid())
         if self._uncopied_bytes is None:  # Measure only once. Jobs that run in this process may load a model later.
-            self._uncopied_bytes = resident - (expected_bytes or await _off_loop(measure_own_size))
+            self._uncopied_bytes = resident - (expected_bytes or await run_in_thread(measure_own_size))
         self._process_bytes = max(self._process_bytes if self._usage else 0, resident - self._uncopied_bytes)
         memory = await self._read_memory()
         room = scaling.find_room(memory, copies_large=self._options.is_size_chosen, wanted=1)
@@ -219,14 +217,18 @@ class Scaler:
 
     async def _sample(self, needed: int) -> dict[TaskProcess, RunningJob] | None:
         """Describe the running jobs once other jobs have kept waiting. Returns None if those have stopped waiting."""
-        began_at, score = SYSTEM_CLOCK.monotonic(), 0
+        began_at = now = SYSTEM_CLOCK.monotonic()
+        score = 0
         sizes: dict[TaskProcess, int] = {}
         cpu_times: dict[int, float] = {}
         busy: Counter[TaskProcess] = Counter()
         computing: Counter[TaskProcess] = Counter()
         while score < needed:
             await asyncio.sleep(_SAMPLE_INTERVAL_S)
-            if (score := score + (1 if self._pool.waiting_tasks else -1)) < 0:
+            # A late sample counts for those that a slow event loop has missed, or the jobs would be released first.
+            previous, now = now, SYSTEM_CLOCK.monotonic()
+            weight = max(1, int((now - previous) / _SAMPLE_INTERVAL_S))
+            if (score := score + (weight if self._pool.waiting_tasks else -weight)) < 0:
                 return None
             for process in self._usage.keys() - self._pool.idle:
                 if process not in sizes:
@@ -234,7 +236,6 @@ class Scaler:
                 busy[process] += 1
                 # A process that has sent its result sleeps, but its job does not wait for anything.
                 computing[process] += machine.is_computing(process.pid, cpu_times) or process.has_unread_data
-        now = SYSTEM_CLOCK.monotonic()
         max_gain = _MAX_BYTES_GAINED_PER_S * (now - began_at)
         return {
             process: RunningJob(
@@ -342,7 +343,7 @@ class Scaler:
         self._measured_at = SYSTEM_CLOCK.monotonic()
         job_counts = {process: process.job_count for process in self._usage}
         idle = set(self._pool.idle)
-        measured = await _off_loop(partial(_measure_processes, [process.pid for process in job_counts]))
+        measured = await run_in_thread(partial(_measure_processes, [process.pid for process in job_counts]))
         for (process, job_count), latest in zip(job_counts.items(), measured, strict=True):
             if (usage := self._usage.get(process)) is None or not latest.own.resident:
                 continue
@@ -366,7 +367,7 @@ class Scaler:
 
     async def _read_memory(self) -> Memory:
         pids = [os.getpid(), *filter(None, [self._options.supervisor_pid]), *(each.pid for each in self._usage)]
-        free, limit = await _off_loop(partial(machine.available_memory, pids)), self._options.max_memory_bytes
+        free, limit = await run_in_thread(partial(machine.available_memory, pids)), self._options.max_memory_bytes
         # A process that has yet to run a job has yet to load what the others hold.
         young = [usage for process, usage in self._usage.items() if not process.job_count]
         reserved = sum(max(0, self._process_bytes - usage.size_bytes) for usage in young)
@@ -399,10 +400,3 @@ def _describe(room: Room, memory: Memory) -> str:
     return _CAP_MESSAGES[room.cap].format(
         needed=room.needed_bytes // MIB, free=(memory.free_bytes or 0) // MIB, largest=scaling.MAX_PROCESS_BYTES // MIB
     )
-
-
-async def _off_loop(read: Callable[[], T]) -> T:
-    try:
-        return await run_in_thread(read)
-    except RuntimeError:  # The system cannot start another thread.
-        return read()

@@ -29,6 +29,7 @@ input()
         ("0::/\n", {"memory.max": "99000", "memory.current": "700"}, 9_000),
         ("0::/\n", {"memory.max": "1000", "memory.current": "700"}, 300),
         ("0::/\n", {"memory.max": "1000", "memory.current": "700", "memory.stat": "anon 5\nactive_file 20"}, 320),
+        ("0::/\n", {"memory.max": "1000", "memory.current": "990", "memory.stat": "slab_reclaimable 600"}, 610),
         ("0::/pod/a\n", {"pod/memory.max": "1000", "pod/memory.current": "1001"}, 0),
         ("0::/\n", {"memory.max": "max", "memory.high": "900", "memory.current": "700"}, 200),
         ("0::/\n", {"memory.max": "1000"}, 850),
