@@ -83,10 +83,10 @@ class TestStart:
             broken.touch()
             await (await tasks.compute.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
             await worker.wait_for_log("Failed to start a task process")
-            with pytest.raises(JobFailedError, match="the database is down"):
-                await (await tasks.compute.options(max_attempts=1).aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
+            job = await tasks.compute.options(max_attempts=1).aenqueue()
+            await worker.wait_for_log("the import has failed")
             broken.unlink()
-            await (await tasks.compute.options(max_attempts=1).aenqueue()).aresult(timeout=WAIT_TIMEOUT_S)
+            await job.aresult(timeout=WAIT_TIMEOUT_S)
 
     @pytest.mark.smoke
     async def test_logging_configuration_is_inherited(self, server: RealServer, tasks: ModuleType) -> None:
