@@ -107,3 +107,11 @@ def block_in_thread() -> None:
 @app.task(max_attempts=1)
 def wait_for_child() -> int:
     return wait.enqueue().result()
+
+
+@app.task(max_attempts=1)
+async def open_files(count: int) -> int:
+    files = [os.dup(1) for _ in range(count)]
+    for each in files:
+        os.close(each)
+    return len(files)

@@ -132,6 +132,23 @@ class TestDemand:
             await worker.wait_for_output("waiting", times=3)
             await machine.finish(jobs)
 
+    async def test_pool_leaves_open_files_for_async_jobs(self, machine: Machine) -> None:
+        async with machine.start("--concurrency=30", wrapper=("sh", "-c", 'ulimit -n 80; exec "$@"', "sh")) as worker:
+            jobs = await machine.tasks.wait.aenqueue_many([(0, str(machine.gate))] * 25)
+            assert "ulimit -n" in await worker.wait_for_log("open files")
+            assert len(await machine.finish(jobs)) > 1
+            assert await results([await machine.tasks.open_files.aenqueue(15)]) == {15}
+        assert count(worker.log, "Failed to start") == 0
+
+    async def test_shutdown_does_not_count_the_jobs_that_wait_for_a_process(self, machine: Machine) -> None:
+        (imports := machine.root / "imports").touch()
+        async with machine.start(IMPORT_GATE=str(imports)) as worker:
+            imports.unlink()  # No further import ends.
+            await machine.tasks.wait.aenqueue_many([(0, str(machine.gate))] * 10)
+            await worker.wait_for_output("waiting")
+            worker.signal(signal.SIGTERM)
+            assert "for 1 job to finish" in await worker.wait_for_log("Shutting down: waiting")
+
 
 class TestMemory:
     async def test_limit_applies_although_its_use_is_hidden(self, machine: Machine) -> None:

@@ -104,8 +104,9 @@ class ConsumerSet:
 
     @property
     def running(self) -> int:
-        """The number of running handlers across all queues."""
-        return sum(len(consumer.executor.running) for consumer in self.consumers)
+        """The number of running handlers across all queues. A job that waits for a process is not running."""
+        executors = [consumer.executor for consumer in self.consumers]
+        return sum(max(0, len(each.running) - len(each.awaiting_process)) for each in executors)
 
     @property
     def is_stopping(self) -> bool:

@@ -71,6 +71,18 @@ def _read_number(path: Path) -> int | None:
         return None
 
 
+def count_spare_files() -> int | None:
+    """Return how many more files this process can open, or None if that is unknown or unlimited.
+
+    A quarter of the limit does not count. It is kept for connections to the server, and for async and thread jobs.
+    """
+    try:
+        limit = os.sysconf("SC_OPEN_MAX")  # The current soft limit.
+        return None if limit < 0 else limit - limit // 4 - psutil.Process().num_fds()
+    except Exception:  # /proc is restricted.
+        return None
+
+
 def list_children() -> dict[int, list[int]]:
     """Return the children of every process. This reads a file for each process of the machine."""
     children: dict[int, list[int]] = defaultdict(list)

@@ -583,7 +583,8 @@ class ProcessPool:
             self._retire(process)
             if isinstance(cause := rebuild_exception(result.error), InvalidTaskError):
                 raise cause
-            raise EchoMQError(f"The import failed in a task process: {type(cause).__name__}: {cause!s:.500}") from cause
+            step = "The import or a lifespan" if request.is_exclusive else "The import"
+            raise EchoMQError(f"{step} failed in a task process: {type(cause).__name__}: {cause!s:.500}") from cause
         if request.is_exclusive and process.flags[_IS_EXITING_LIFESPANS]:
             self._retire(process)
             raise EchoMQError("A lifespan has failed in the background")
@@ -627,11 +628,7 @@ class ProcessPool:
                 if self._on_directory_lost is not None:
                     self._on_directory_lost()
             if self._log_throttle.should_log(str(error)):
-                LOG.error(
-                    "Failed to start a task process: %s. Jobs that need one are deferred without using an attempt. %s",
-                    error,
-                    hint,
-                )
+                LOG.error("Failed to start a task process: %s. No job loses an attempt. %s", error, hint)
             await asyncio.sleep(_SPAWN_RETRY_DELAY_S)
             # Another worker may have the resources to run the job.
             raise _defer() from None

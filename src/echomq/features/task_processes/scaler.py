@@ -51,6 +51,7 @@ _CAP_MESSAGES: Final = {
         f" Add memory, pass --preload, or {_THREAD_CURE}"
     ),
     Cap.MAX_MEMORY: f"another process may take {{needed}} MiB, which exceeds --max-memory. Raise it, or {_THREAD_CURE}",
+    Cap.OPEN_FILES: f"the worker process would run short of open files. Raise `ulimit -n`, or {_THREAD_CURE}",
 }
 
 
@@ -376,7 +377,8 @@ class Scaler:
         table = self._job_table
         if table is not None and table[TableField.IS_BEING_REPLACED] and not table[TableField.REPLACEMENT_HAS_FAILED]:
             reserved += 2 * self._process_bytes  # For the new worker process and its first task process.
-        return Memory(self._process_bytes, None if free is None else max(0, free - reserved), allowed)
+        files = machine.count_spare_files() if self._usage else None  # The reserve must not prevent the first process.
+        return Memory(self._process_bytes, None if free is None else max(0, free - reserved), allowed, files)
 
 
 def measure_own_size() -> int:

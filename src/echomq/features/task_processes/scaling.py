@@ -17,6 +17,8 @@ LONG_JOB_S: Final = 1.0
 MAX_IDLE_S: Final = 180.0
 _MIN_RESERVE_BYTES: Final = 64 * _MIB
 _MAX_RESERVE_BYTES: Final = 256 * _MIB
+_FILES_PER_PROCESS: Final = 4
+"""The descriptors that the worker process keeps open for each task process."""
 
 
 class Cap(Enum):
@@ -26,6 +28,7 @@ class Cap(Enum):
     PROCESS_SIZE = auto()
     FREE_MEMORY = auto()
     MAX_MEMORY = auto()
+    OPEN_FILES = auto()
 
 
 class RunningJob(NamedTuple):
@@ -55,11 +58,13 @@ class Memory(NamedTuple):
         process_bytes: The size of the largest process between jobs, which a new process will probably reach too.
         free_bytes: What is free in the container or the machine. None if that cannot be read.
         allowed_bytes: What is left of `--max-memory`, which is negative above the limit. None without the option.
+        spare_files: How many more files the worker process may open for the pool. None if that is not limited.
     """
 
     process_bytes: int
     free_bytes: int | None = None
     allowed_bytes: int | None = None
+    spare_files: int | None = None
 
     @property
     def reserve_bytes(self) -> int:
@@ -127,8 +132,12 @@ def find_room(
     if lasting > MAX_PROCESS_BYTES and not copies_large:
         return Room(0, Cap.PROCESS_SIZE, lasting)
     spare = None if memory.free_bytes is None else memory.free_bytes - memory.reserve_bytes
-    for cap, limit in ((Cap.FREE_MEMORY, spare), (Cap.MAX_MEMORY, memory.allowed_bytes)):
-        if limit is not None and (wanted := min(wanted, limit // needed)) <= 0:
+    for cap, limit, cost in (
+        (Cap.FREE_MEMORY, spare, needed),
+        (Cap.MAX_MEMORY, memory.allowed_bytes, needed),
+        (Cap.OPEN_FILES, memory.spare_files, _FILES_PER_PROCESS),
+    ):
+        if limit is not None and (wanted := min(wanted, limit // cost)) <= 0:
             return Room(0, cap, needed)
     is_loading = any(job.is_first and job.is_growing for job in similar)  # Its size is not known yet.
     return Room(0 if is_loading else wanted, None, needed)
