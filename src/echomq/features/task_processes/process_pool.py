@@ -17,7 +17,7 @@ import math
 import subprocess
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextvars import Context
 from typing import Any, Final, Protocol
 
@@ -259,6 +259,20 @@ class ProcessPool:
         count = min(count, self.size - self.count) if self.may_grow else 0
         if count > 0 and (loads := self._current_loads()):
             await asyncio.wait([self._start_process(loads) for _ in range(count)])
+
+    @contextlib.contextmanager
+    def put_first(self, task_name: str) -> Iterator[None]:
+        """Keep the oldest waiting job of a task first in line. Release the job if it gets no process meanwhile."""
+        waiter = next(each for each in self._line if each.load.task_name == task_name)
+        self._line[waiter] = True
+        self._line.move_to_end(waiter, last=False)
+        waiter.on_loading()
+        try:
+            yield
+        finally:
+            if waiter in self._line and not self._is_closed:
+                del self._line[waiter]
+                waiter.on_error(EndAttempt(ReleaseAction()))
 
     def give_up(self, process: TaskProcess) -> None:
         """Let an idle process exit without a replacement."""

@@ -92,6 +92,9 @@ class ScaledPool(Protocol):
     async def add(self, count: int) -> None:
         """Start processes, and wait until each is ready or has failed."""
 
+    def put_first(self, task_name: str) -> contextlib.AbstractContextManager[None]:
+        """Keep the oldest waiting job of a task first in line."""
+
     def give_up(self, process: TaskProcess) -> None:
         """Let an idle process exit without a replacement."""
 
@@ -254,6 +257,14 @@ class Scaler:
         waiting = self._pool.waiting_tasks
         if not self._count_wanted(list(running.values()), waiting) or SYSTEM_CLOCK.monotonic() < self._next_decision_at:
             return False
+        tasks = {job.task for job in running.values()}
+        others = [task for task in waiting if task not in tasks]
+        if not (others and tasks) or self._count_wanted(list(running.values()), [*tasks]):
+            return await self._add_if_room(running, waiting)
+        with self._pool.put_first(others[0]):  # The process is for this job, and the backlog must not take it.
+            return await self._add_if_room(running, waiting)
+
+    async def _add_if_room(self, running: dict[TaskProcess, RunningJob], waiting: Sequence[str]) -> bool:
         await self.measure()
         memory = await self._read_memory()
         jobs = []
