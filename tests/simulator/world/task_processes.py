@@ -31,6 +31,7 @@ _START_S = 0.05
 _SIZE = 50 * 2**20
 _MACHINE = SimpleNamespace(  # It has memory to spare, and its jobs only wait.
     available_memory=lambda _: None,
+    count_spare_files=lambda: None,
     list_children=dict,
     list_descendants=lambda *_: [],
     resident_bytes=lambda _: _SIZE,
