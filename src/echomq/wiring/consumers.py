@@ -114,7 +114,6 @@ class ConsumerFactory(Struct, frozen=True):
         app, state, resources, shared = self.app, state_of(self.app), self.resources, self.shared
         name, options, leadership = keys.queue, resources.options, shared.leadership
         active = ActiveJobSet(self.table, self.all_keys.index(keys))
-        self.deadlocks.add_queue(app.ajobs(name), active)
         queue = create_queue_resources(app, keys, active)
         attached = QueueFeatures(app, queue, resources, self.processes)
         attached.output.retention = self.retention
@@ -156,6 +155,7 @@ class ConsumerFactory(Struct, frozen=True):
         )
         # These callbacks belong to objects that were created after `attached`, so they are connected last.
         attached.limiters.watch(limiters.advancer.trigger, consumer.fetcher.job_scheduled)
+        self.deadlocks.add_queue(app.ajobs(name), active, consumer.run_queue.demand)
         return consumer
 
 

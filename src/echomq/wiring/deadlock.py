@@ -15,6 +15,10 @@ its last report is recent. Each report checks four kinds of slot:
 - The slots of a *lane*, which is a part of a queue (such as one tenant's jobs) with its own concurrency limit. The jobs
   that hold these slots can be in different workers. Each holder that waits says so by writing a *marker*, a timestamped
   entry on the server. The newest holder reads the markers instead, and gives up if all others wait.
+
+An awaited job that needs no such slot can still be stuck in its queue, behind jobs that need the process of a waiting
+job. The worker would claim and release those jobs forever, so the detector sends the awaited job to the front. If they
+keep going first even then, as jobs of other lanes can, the awaited job counts as needing that process itself.
 """
 
 import asyncio
@@ -29,6 +33,7 @@ from echomq.engine.session.results import diagnostics
 from echomq.engine.session.results.diagnostics import ResultWait
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.worker.execution.thread_turns import ThreadTurns
+from echomq.engine.worker.fetch.process_demand import ProcessDemand
 from echomq.engine.worker.fetch.slots import SharedCaps
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
 from echomq.engine.worker.siblings.table import (
@@ -44,6 +49,7 @@ from echomq.features.queue_clients.base_aio import router_of
 from echomq.features.queue_clients.jobs_aio import AsyncJobs
 from echomq.features.task_processes.process_pool import ProcessPool
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import move_to_front
 from echomq.protocol.keys import is_lane_name, split_pair
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.search.calls import scan_jobs
@@ -54,7 +60,8 @@ from echomq.serialization.envelope import peek_task_name
 
 _NEEDS_SLOT: Final = (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BLOCKED, StoredState.ACTIVE)
 _SYNC_KINDS: Final = (TaskKind.THREAD, TaskKind.PROCESS)
-_MAX_OVERTAKING_REPORTS: Final = 3
+_MAX_OVERTAKEN_S: Final = 3.0
+"""How long other jobs may still be released in place of a job at the front. The worker may have claimed them before."""
 _LANE_WAITS: Final = "lane-waits"
 _SHARE_INTERVAL_S: Final = 0.1
 _MAX_LANE_WAITS: Final = 10_000
@@ -97,6 +104,8 @@ class DeadlockDetector:
         self._turns = turns
         self._awaited: dict[ActiveJob, JobId] = {}  # What each waiting job has last reported.
         self._without_turn: set[ActiveJob] = set()  # The waiting jobs whose awaited job cannot get a turn here.
+        # For each waiting job, when each attempt that it awaits was first sent to the front.
+        self._sent_to_front: dict[ActiveJob, dict[tuple[JobId, int], float]] = {}
         self._registry = app.registry
         self._caps = caps
         self._shared_caps = shared_caps or {}
@@ -106,9 +115,11 @@ class DeadlockDetector:
         self._pooled_queues = pooled_queues
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, tuple[AsyncJobs, list[ActiveJobSet]]] = {}
+        self._demands: dict[str, list[ProcessDemand]] = {}
 
-    def add_queue(self, jobs: AsyncJobs, active: ActiveJobSet) -> None:
-        """Register the claimed jobs of a consumer."""
+    def add_queue(self, jobs: AsyncJobs, active: ActiveJobSet, demand: ProcessDemand) -> None:
+        """Register the claimed jobs of a consumer, and its need for processes."""
+        self._demands.setdefault(jobs.queue, []).append(demand)
         self._queues.setdefault(jobs.queue, (jobs, []))[1].append(active)
 
     async def acheck(self, wait: ResultWait) -> None:
@@ -133,16 +144,15 @@ class DeadlockDetector:
         if queue not in self._queues:
             return
         job.last_wait = SYSTEM_CLOCK.monotonic(), wait.deadline
-        if self._turns is not None:
-            await self._check_turn(job, wait, self._turns)
+        is_behind_pool = await self._check_processes(job, wait)
         self._share_waits()
         if await self._is_blocked_by(job, queue, job_id):
             raise DeadlockError(str(job_id), "slot of its limit")
         # Assume the worst first. If nothing is exhausted even so, the requests below are unnecessary.
         if self._exhausted_resource(job, wait, needs_process=True) is None:
             return
-        needs_process = self._needs_process(await self._find_task(queue, job_id), queue)
-        if job not in self._without_turn and not await self._is_unstarted(queue, job_id):
+        needs_process = is_behind_pool or self._needs_process(self._task_of(await self._read_job(queue, job_id)), queue)
+        if not (is_behind_pool or job in self._without_turn) and not await self._is_unstarted(queue, job_id):
             return
         # Count again, because another job may have given up in the meantime.
         if (resource := self._exhausted_resource(job, wait, needs_process=needs_process)) is not None:
@@ -150,22 +160,70 @@ class DeadlockDetector:
             self._share_waits()
             raise DeadlockError(str(job_id), resource)
 
-    async def _check_turn(self, job: ActiveJob, wait: ResultWait, turns: ThreadTurns) -> None:
-        """Record whether a `def` job that depends on `job` keeps the awaited job out of this process."""
-        waiting = {each for each in self._running() if _is_waiting(each, _report_lifetime_s())}
+    async def _check_processes(self, job: ActiveJob, wait: ResultWait) -> bool:
+        """Help the awaited jobs to start, if `job` or a job that depends on it holds a turn or a task process.
+
+        Records whether an awaited job depends on a turn that it cannot get. Returns whether an awaited job is stuck
+        behind jobs that need a task process.
+        """
+        running, turns = self._running(), self._turns
+        waiting = {each for each in running if _is_waiting(each, _report_lifetime_s())}
         self._awaited = {each: awaited for each, awaited in self._awaited.items() if each in waiting}
         self._awaited[job] = wait.job_id
         self._without_turn &= waiting
-        held = [turns.running[each] for each in self._dependents(job) if each in turns.running]
-        needed = await self._find_needed_groups(wait, turns) if held else []
-        is_kept_out = any(not groups & other for groups in needed for other in held)
-        if needed and not is_kept_out:
-            # Other jobs may be waiting for the running jobs to end, so the awaited job has to overtake those. That
-            # fails if more of them are ahead in the queue than the worker can claim.
-            turns.open_for(_report_lifetime_s())
-            is_overdue = SYSTEM_CLOCK.monotonic() - wait.started_at > _MAX_OVERTAKING_REPORTS * _report_lifetime_s()
-            is_kept_out = is_overdue and turns.is_congested and waiting.issuperset(turns.running)
+        self._sent_to_front = {each: times for each, times in self._sent_to_front.items() if each in running}
+        dependents = self._dependents(job)
+        in_pool = {each for each in running if each.process is not None and each.has_started}
+        in_turn = {} if turns is None else turns.running.copy()
+        held = [groups for each, groups in in_turn.items() if each in dependents]
+        # The resources that stay in use for as long as this wait and similar waits last.
+        stuck: list[object] = [self._pool] if in_pool & dependents and in_pool <= waiting else []
+        stuck += [turns] if held and waiting.issuperset(in_turn) else []
+        is_kept_out = is_behind_pool = False
+        for queue, row in await self._find_unstarted(wait) if held or stuck else ():
+            if (task := self._task_of(row)) is None:
+                continue
+            needs_process = self._needs_process(task, queue)
+            if turns is not None and held and task.kind in _SYNC_KINDS and not needs_process:
+                if not all(turns.groups_of(task, queue) & other for other in held):
+                    is_kept_out = True
+                    continue
+                turns.open_for(_report_lifetime_s())  # The jobs in line may be waiting for the running jobs to end.
+            resource, released_at = self._find_shortage(queue, wait)
+            if resource not in stuck or (needs_process and resource is self._pool):
+                continue
+            if released_at - await self._send_to_front(job, queue, row, task) > _MAX_OVERTAKEN_S:
+                is_behind_pool |= resource is self._pool
+                is_kept_out |= resource is turns
         (self._without_turn.add if is_kept_out else self._without_turn.discard)(job)
+        return is_behind_pool
+
+    def _find_shortage(self, queue: str, wait: ResultWait) -> tuple[object, float]:
+        """Return what the first jobs of a queue lack, if anything, and when such a job was last released, or 0."""
+        demands = self._demands[queue]
+        releases = [each.last_release for each in demands if each.last_release]
+        released_at, task = max(releases, key=lambda release: release[0], default=(0.0, None))
+        if released_at > max(wait.started_at, SYSTEM_CLOCK.monotonic() - _MAX_OVERTAKEN_S):
+            return self._pool if self._needs_process(task, queue) else self._turns, released_at
+        return next((each.resource for each in demands if not each.has_free_process()), None), 0.0
+
+    async def _send_to_front(self, job: ActiveJob, queue: str, row: StoredJob, task: TaskDefinition) -> float:
+        """Have the worker claim a job that `job` awaits next. Return since when that could have happened."""
+        times, attempt = self._sent_to_front.setdefault(job, {}), (row.job_id, row.started_attempts)
+        router = router_of(self._queues[queue][0])
+        try:
+            await router.runner.run(move_to_front(await router.locate_job(row.job_id), row.job_id))
+            if row.lane is not None and is_lane_name(row.lane):
+                lanes = self._app.alanes(queue)
+                lane, slots = await lanes.get(row.lane), (await lanes.get_limits(row.lane)).concurrency
+                if lane.paused or (slots is not None and lane.in_flight >= slots):
+                    times.pop(attempt, None)
+        except diagnostics.LOOKUP_ERRORS:
+            return SYSTEM_CLOCK.monotonic()
+        for demand in self._demands[queue]:  # The worker only looks ahead in a queue if it expects such jobs there.
+            demand.expect(task)
+            demand.notify()
+        return times.setdefault(attempt, SYSTEM_CLOCK.monotonic())
 
     def _dependents(self, job: ActiveJob) -> set[ActiveJob]:
         """Return a job, and the jobs of this process that wait for it directly or through other jobs."""
@@ -176,20 +234,17 @@ class DeadlockDetector:
             found |= latest
         return found
 
-    async def _find_needed_groups(self, wait: ResultWait, turns: ThreadTurns) -> list[int]:
-        """Return the groups of the awaited job, or of the awaited workflow's nodes, that have yet to get a turn."""
+    async def _find_unstarted(self, wait: ResultWait) -> list[tuple[str, StoredJob]]:
+        """Return the queue and row of the awaited job, or of each node of the awaited workflow, if unstarted."""
         try:
             awaited = await _find_awaited_jobs(self._app, wait.queue, wait.job_id)
         except diagnostics.LOOKUP_ERRORS:
             return []
-        needed = []
-        for queue, job_id in [each for each in awaited if each[0] in self._queues][:_MAX_CHECKED_NODES]:
-            task = await self._find_task(queue, job_id)
-            if task is None or task.kind not in _SYNC_KINDS or self._needs_process(task, queue):
-                continue
-            if await self._is_unstarted(queue, job_id):
-                needed.append(turns.groups_of(task, queue))
-        return needed
+        return [
+            (queue, row)
+            for queue, job_id in [each for each in awaited if each[0] in self._queues][:_MAX_CHECKED_NODES]
+            if (row := await self._read_job(queue, job_id)) is not None and await self._is_unstarted(queue, job_id)
+        ]
 
     def _exhausted_resource(self, job: ActiveJob, wait: ResultWait, *, needs_process: bool) -> str | None:
         """Describe what the waiting jobs have used up that the awaited job needs, if anything."""
@@ -267,9 +322,8 @@ class DeadlockDetector:
         awaited = await self._read_job(queue, job_id)
         return awaited is not None and awaited.limiter in split_pair(limiters.declared or "")
 
-    async def _find_task(self, queue: str, job_id: JobId) -> TaskDefinition | None:
-        awaited = await self._read_job(queue, job_id)
-        name = None if awaited is None else peek_task_name(awaited.payload)
+    def _task_of(self, row: StoredJob | None) -> TaskDefinition | None:
+        name = None if row is None else peek_task_name(row.payload)
         task = None if name is None else self._registry.find(name)
         return None if task is None else task.definition
 

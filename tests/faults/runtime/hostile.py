@@ -180,6 +180,16 @@ def sync_parent() -> str:
     return ping.enqueue().result()
 
 
+@app.task(queue="family", executor="thread")
+def thread_child() -> str:
+    return "pong"
+
+
+@app.task(queue="family", max_attempts=1)
+def default_parent(child: str) -> str:
+    return (thread_child if child == "thread" else ping).options(queue="family").enqueue().result()
+
+
 @app.task(queue="cpu", executor="process", max_attempts=1)
 def process_parent() -> str:
     process_id.enqueue().result()

@@ -261,6 +261,13 @@ async def test_deadlock_fails_one_parent_and_lets_the_others_finish(
     assert "DeadlockError" in failure.error
 
 
+async def test_children_overtake_the_parents_that_wait_for_a_full_pool(server: RealServer, tasks: ModuleType) -> None:
+    parents = await tasks.default_parent.aenqueue_many([("async",), ("thread",)] * 2)
+    flags = ("--queues", "family", "--process-pool-size", "2")
+    async with run_worker(server, *flags, DEADLOCK_CHECK_INTERVAL="0.5", ECHOMQ_PROCESSES=""):
+        assert [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in parents] == ["pong"] * 4
+
+
 async def test_repeated_sigterm_does_not_cut_the_graceful_shutdown_short(
     server: RealServer, tasks: ModuleType, tmp_path: Path
 ) -> None:

@@ -15,6 +15,7 @@ from echomq.engine.session.results import diagnostics
 from echomq.engine.worker.execution import thread_turns
 from echomq.engine.worker.fetch import run_queue
 from echomq.features.task_api.task import Task
+from echomq.wiring import deadlock
 from echomq.workflows import chain
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, until, wait_for_counts
 
@@ -282,6 +283,38 @@ async def test_awaited_thread_job_overtakes_a_default_job(
     async with running_worker(Worker(app, options=fast_options())):
         await wait_for_counts(app.ajobs(queue), completed=3)
     assert jobs.started == ["parent", "child", "default"]
+
+
+@pytest.mark.parametrize("kind", ["job", "workflow", "routed job"])
+async def test_awaited_async_job_overtakes_more_default_jobs_than_the_worker_has_slots(
+    app: EchoMQ, queue: str, jobs: Jobs, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    def wait_for_child() -> None:
+        routed = child.options(queue=queue)
+        (chain(routed.node()).enqueue() if kind == "workflow" else routed.enqueue()).result(timeout=600)
+
+    monkeypatch.setattr(diagnostics, "DEADLOCK_CHECK_INTERVAL_S", 0.05)
+    child = app.task(name="child", queue=f"{queue}-other" if kind == "routed job" else queue)(ping)
+    await jobs.define("parent", wait_for_child, max_attempts=1).aenqueue()
+    await jobs.define("default").aenqueue_many([()] * 12)
+    async with running_worker(Worker(app, queue, options=fast_options(concurrency=3))):
+        await wait_for_counts(app.ajobs(queue), completed=14)
+    assert not jobs.overlaps
+
+
+async def test_wait_fails_if_default_jobs_of_other_lanes_keep_overtaking_the_awaited_job(
+    app: EchoMQ, queue: str, jobs: Jobs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(diagnostics, "DEADLOCK_CHECK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(deadlock, "_MAX_OVERTAKEN_S", 0.5)
+    default, child = jobs.define("default"), app.task(name="child", queue=queue)(ping)
+    waits = jobs.define("parent", lambda: child.enqueue().result(timeout=600), max_attempts=1)
+    parent = await waits.options(lane="tenant-0").aenqueue()
+    for number in range(6):
+        await default.options(lane=f"tenant-{number}").aenqueue_many([()] * 20)
+    async with running_worker(Worker(app, queue, options=fast_options(concurrency=3))):
+        with pytest.raises(JobFailedError, match="DeadlockError"):
+            await parent.aresult(timeout=WAIT_TIMEOUT_S)
 
 
 @pytest.mark.parametrize(("executor", "concurrency", "count"), [(None, 7, 1), (None, 1, 0), ("thread", 7, 0)])

@@ -121,6 +121,22 @@ async def test_waiting_with_every_slot_of_a_lane_is_a_deadlock(
         assert sorted([await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs]) == ["deadlock", "done"][:slots]
 
 
+async def test_child_gets_the_lane_slot_of_a_parent_that_cannot_start(app: EchoMQ, queue: str) -> None:
+    app.limits(queue, lane_concurrency=2)
+
+    @app.task(name="child", queue=queue)
+    async def child() -> str:
+        return "done"
+
+    @app.task(name="parent", queue=queue, max_attempts=1)
+    def parent() -> str:
+        return child.enqueue().result()
+
+    jobs = await parent.options(lane="acme").aenqueue_many([()] * 2)
+    async with running_worker(Worker(app, queue)):
+        assert [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs] == ["done", "done"]
+
+
 @pytest.mark.parametrize(("slots", "lane"), [(1, None), (2, "acme")])
 async def test_waiting_for_a_job_that_can_get_a_slot_is_no_deadlock(
     app: EchoMQ, queue: str, checks: Checks, slots: int, lane: str | None

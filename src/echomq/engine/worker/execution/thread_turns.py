@@ -57,11 +57,6 @@ class ThreadTurns:
         self._listeners: list[Callable[[], None]] = []
 
     @property
-    def is_congested(self) -> bool:
-        """Whether a job is waiting for its turn, or has just been released for lack of one."""
-        return bool(self._line) or self._fetch_pause is not None
-
-    @property
     def has_short_jobs(self) -> bool:
         """Whether recent jobs were short enough for others to be prefetched."""
         return self._duration_s < _BUFFER_S

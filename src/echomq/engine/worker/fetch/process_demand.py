@@ -11,6 +11,7 @@ import sys
 from collections.abc import Collection
 from typing import Final
 
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.worker.execution.executor import Executor
 from echomq.engine.worker.execution.thread_turns import ThreadTurns
@@ -31,6 +32,9 @@ class ProcessDemand:
         turns: The turns in the worker process, if any task needs them.
         job_limit: The worker's `max_jobs` limit, if any.
         capacity: Notified when `limit` may have increased.
+
+    Attributes:
+        last_release: When a job was last released for lack of a process, and the job's task.
     """
 
     def __init__(
@@ -46,6 +50,7 @@ class ProcessDemand:
     ) -> None:
         self.resource: object = None
         self.is_mixed = False
+        self.last_release: tuple[float, TaskDefinition] | None = None
         self._executor = executor
         self._queue = queue
         self._slots = slots
@@ -66,6 +71,11 @@ class ProcessDemand:
         """Count on more jobs of a task. A caller can route a job to any queue, whatever its task declares."""
         self._tasks[task.name] = task
         self._classify()
+
+    def record_release(self, task: TaskDefinition) -> None:
+        """Record that a job has waited in vain for a process."""
+        self.last_release = SYSTEM_CLOCK.monotonic(), task
+        self.expect(task)
 
     def limit(self, wanted: int) -> int:
         """Return how many of the `wanted` jobs may be claimed. If that is fewer, `notify` reports an increase."""

@@ -257,7 +257,7 @@ class RunQueue:
     def _give_up(self, job: ActiveJob) -> None:
         """Record that a job has waited in vain for a process."""
         assert job.request is not None
-        self.demand.expect(job.request.definition)
+        self.demand.record_release(job.request.definition)
         if self._turns is not None:
             self._turns.give_up(job)
         if self._job_limit is not None:
