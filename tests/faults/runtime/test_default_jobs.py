@@ -52,6 +52,13 @@ async def test_task_can_use_an_alarm(server: RealServer, unsafe: ModuleType) -> 
         assert await results_of([await unsafe.use_alarm.aenqueue()]) == ["gave up"]
 
 
+async def test_alarm_during_a_report_leaves_the_process_usable(server: RealServer, unsafe: ModuleType) -> None:
+    handles = await unsafe.report_until_alarms.aenqueue_many([()] * 3)
+    async with start(server, "--concurrency", "1"):
+        results = await results_of(handles)
+    assert results == [[results[0][0]] * 3] * 3
+
+
 async def test_library_that_is_not_thread_safe_renders_every_document(server: RealServer, unsafe: ModuleType) -> None:
     pytest.importorskip("pypdfium2")
     handles = await unsafe.render_pdf.aenqueue_many([(10,)] * 40)

@@ -8,10 +8,11 @@ import signal
 import socket
 import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
 
-from echomq import EchoMQ
+from echomq import Context, EchoMQ
 from echomq.features.task_processes import process_pool
 
 if "OUTAGE" in os.environ:  # As if the outage had lasted for hours.
@@ -123,6 +124,26 @@ def use_alarm() -> str:
     except TimeoutError:
         return "gave up"
     return "slept"
+
+
+@app.task(max_attempts=1)
+def report_until_alarms(ctx: Context) -> list[int]:
+    def give_up(*_: object) -> None:
+        raise ZeroDivisionError
+
+    def report_until_alarm(seconds: float) -> None:
+        with suppress(ZeroDivisionError):
+            signal.setitimer(signal.ITIMER_REAL, seconds)
+            while True:
+                ctx.progress()
+
+    signal.signal(signal.SIGALRM, give_up)
+    ctx.progress(0)
+    for number in range(1, 300):  # The alarms come at every point of a report.
+        report_until_alarm(number / 300_000)
+    pids = [ctx.step(f"step {number}", os.getpid) for number in range(3)]
+    report_until_alarm(0.01)
+    return pids
 
 
 @app.task

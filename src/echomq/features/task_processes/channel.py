@@ -28,7 +28,7 @@ from echomq.features.task_processes.subprocesses import (
     kill_own_group,
 )
 
-_decode_request: Final = msgspec.msgpack.Decoder(Request).decode
+_decode: Final[Callable[[bytearray], Request | UpdateReply]] = msgspec.msgpack.Decoder(Request | UpdateReply).decode
 
 
 class WorkerChannel:
@@ -42,7 +42,8 @@ class WorkerChannel:
         self._receive = partial(FrameBuffer(MAX_REQUEST_BYTES).recv, sock, wait)
         self._pid = os.getpid()
         self._run_id: int | None = None
-        self._lock = threading.Lock()
+        self._update_count = 0
+        self._lock = threading.RLock()  # Unlike a plain lock, it can only be released by its owner.
 
     @property
     def is_fork(self) -> bool:
@@ -53,7 +54,8 @@ class WorkerChannel:
     def receive_request(self) -> Request | None:
         """Wait for the next request. Returns None when the worker closes the socket."""
         try:
-            request: Request = _decode_request(self._receive())
+            while isinstance(request := _decode(self._receive()), UpdateReply):
+                pass  # The last task has stopped waiting for this reply.
         except EOFError:
             return None
         # Without calls, a `HookRequest` gets no reply, and the flag may already be about the next request.
@@ -78,15 +80,28 @@ class WorkerChannel:
         if self.is_fork:  # Checked first, because a fork may have inherited the lock in its locked state.
             error = "Cannot update a job from a forked process. Use the task's original process."
             return UpdateReply(error=error, is_fork=True)
-        with self._lock:
+        # A task's signal handler may raise at any call. On Python 3.14, a `with` block can then leave the lock held.
+        try:
+            self._lock.acquire()
             if request.run_id != self._run_id:
                 return UpdateReply(error="Cannot update a job after its task has returned.")
-            self._socket.sendall(encode_frame(request))
-            try:
-                return msgspec.msgpack.decode(self._receive(), type=UpdateReply)
-            except EOFError:
-                kill_own_group()
-                raise
+            return self._exchange(request)
+        finally:
+            try:  # noqa: SIM105 - the handler could raise in `suppress`
+                self._lock.release()
+            except RuntimeError:  # The handler has raised before this thread got the lock.
+                pass
+
+    def _exchange(self, request: UpdateRequest | WaitReport) -> UpdateReply:
+        self._update_count = number = self._update_count + 1
+        self._socket.sendall(encode_frame(msgspec.structs.replace(request, number=number)))
+        try:
+            while True:
+                if isinstance(reply := _decode(self._receive()), UpdateReply) and reply.number == number:
+                    return reply
+        except EOFError:
+            kill_own_group()
+            raise
 
     def send_result(self, result: RunResult) -> None:
         """Send the result after any update in progress. Raises `ValueError` if it is too large."""

@@ -135,6 +135,7 @@ class UpdateRequest(msgspec.Struct, frozen=True, tag=True):
     record: NewRecord | None = None
     change: OutputChange | None = None
     item: int | None = None
+    number: int = 0
 
 
 class WaitReport(msgspec.Struct, frozen=True, tag=True):
@@ -145,9 +146,10 @@ class WaitReport(msgspec.Struct, frozen=True, tag=True):
     job_id: str
     started_at: float
     deadline: float
+    number: int = 0
 
 
-class UpdateReply(msgspec.Struct, frozen=True, tag=True):
+class UpdateReply(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Reports whether the task should stop, and whether the update failed."""
 
     stop_event: Event | None = None
@@ -160,6 +162,8 @@ class UpdateReply(msgspec.Struct, frozen=True, tag=True):
     is_lane_deadlock: bool = False
     journal: JournalReply = "lost"
     """The reply to a request that concerns the journal."""
+    number: int = 0
+    """The number of the request. If a task's signal handler raises during the wait, the reply is read much later."""
 
 
 class RunResult(msgspec.Struct, tag=True, omit_defaults=True):

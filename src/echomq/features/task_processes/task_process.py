@@ -360,9 +360,8 @@ class TaskProcess(asyncio.Protocol):
         self._handling.add_done_callback(resume)
 
     async def _answer(self, message: UpdateRequest | WaitReport, receiver: Receiver) -> None:
-        self._write(
-            await (_check_deadlock(message) if isinstance(message, WaitReport) else receiver.on_update(message))
-        )
+        reply = await (_check_deadlock(message) if isinstance(message, WaitReport) else receiver.on_update(message))
+        self._write(msgspec.structs.replace(reply, number=message.number))
 
     async def _fail(self, error: Exception) -> None:
         """Raise the exception that ends a request whose process has died or corrupted its socket."""
