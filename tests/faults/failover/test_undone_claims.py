@@ -53,7 +53,7 @@ async def promote_until_claimed_again(app: EchoMQ, pair: FailoverPair) -> None:
 async def test_only_the_interrupted_step_repeats(app: EchoMQ, pair: FailoverPair) -> None:
     slow, mails = Blocker(), list[int]()
 
-    @app.task(name="newsletter")
+    @app.task(name="newsletter", executor="thread")  # By default, this worker would claim nothing while the job runs.
     def newsletter(ctx: Context) -> None:
         ctx.step("slow", slow)
         for number in range(20):
@@ -74,7 +74,7 @@ async def test_stopping_worker_releases_a_job_that_waits_for_a_stuck_run(app: Ec
     """A supervisor drains a process with a stuck job. Draining has no deadline, so this job would stay active."""
     stuck = Blocker()
 
-    @app.task(name="export", max_attempts=1)
+    @app.task(name="export", max_attempts=1, executor="thread")
     def export() -> None:
         stuck()
 
