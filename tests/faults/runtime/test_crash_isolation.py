@@ -114,6 +114,7 @@ async def test_crash_shows_its_signal_and_stack(
         assert signal_name in summary
         assert [frame.rpartition(" in ")[2] for frame in frames[:2]] == [name, "crash"]
         await worker.wait_for_log(frames[1].strip())
+    assert not [line for line in worker.log if "EOFError" in line or "task_process.py" in line]
 
 
 async def test_crash_spares_jobs_in_every_state_and_keeps_failures_final(

@@ -354,7 +354,8 @@ class TaskProcess(asyncio.Protocol):
                 self._deliver()
             elif self._receiver is receiver:
                 self._receiver = None
-                receiver.on_error(error)
+                # The message of a crash has the task's stack. The traceback would only show this module.
+                receiver.on_error(error.with_traceback(None) if type(error) is TaskProcessExitedError else error)
 
         self._handling = asyncio.Task(work, loop=self._loop, context=receiver.context.copy())
         self._handling.add_done_callback(resume)
@@ -369,7 +370,8 @@ class TaskProcess(asyncio.Protocol):
         if not self._is_importing and self.has_been_idle and not self.flags[SharedFlag.HAS_READ_REQUEST]:
             # It broke while idle, which is not this job's fault. A process that is alive may still read the job.
             raise EndAttempt(ReleaseAction(unread=not self.is_alive))
-        raise TaskProcessExitedError(problem, was_killed=self._popen.returncode == -signal.SIGKILL) from error
+        cause = error if isinstance(error, ValueError | msgspec.DecodeError) else None  # Says what was invalid.
+        raise TaskProcessExitedError(problem, was_killed=self._popen.returncode == -signal.SIGKILL) from cause
 
     def _check_liveness(self) -> None:
         """Make sure that reads end if the process hangs on startup, or exits while a fork keeps the socket open."""
