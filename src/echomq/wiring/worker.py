@@ -69,7 +69,7 @@ from echomq.engine.worker.log_delivery import flush_records, queue_records
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.maintenance.maintenance import warn_about_eviction
 from echomq.engine.worker.metrics import QueueMetrics, TaskMetrics
-from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.options import WorkerOptions, max_task_processes
 from echomq.engine.worker.service import OutageLogger, ServiceContext
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.engine.worker.siblings.table import Siblings
@@ -575,7 +575,8 @@ class Worker:
     @property
     def _pool_size(self) -> int:
         """The most task processes that this worker and its siblings may have together."""
-        return self._options.process_pool_size or max(self.concurrency, self._siblings.kept if self._siblings else 1)
+        worker_processes = self._siblings.kept if self._siblings else 1
+        return max_task_processes(self._options, concurrency=self.concurrency, worker_processes=worker_processes)
 
     @property
     def _declared_lifespans(self) -> Sequence[Lifespan]:

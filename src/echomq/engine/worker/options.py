@@ -167,6 +167,11 @@ class WorkerOptions:
             raise InvalidOptionError("report_interval", self.report_interval, "at most 5 minutes")
 
 
+def max_task_processes(options: WorkerOptions, *, concurrency: int, worker_processes: int) -> int:
+    """Return the most task processes that the worker processes may have together, at their current `concurrency`."""
+    return options.process_pool_size or max(concurrency, worker_processes)
+
+
 def _check_caps(caps: Mapping[str, int]) -> dict[str, int]:
     check_type("queue_concurrency", caps, Mapping, "a mapping such as {'bulk': 2}")
     return {

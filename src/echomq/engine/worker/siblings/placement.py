@@ -33,7 +33,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.engine.worker.consumer import QueueConsumer
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.slots import SlotPool
-from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.options import WorkerOptions, max_task_processes
 from echomq.engine.worker.siblings.table import (
     ALL_QUEUES,
     IS_AT_SHARED_CAP,
@@ -278,7 +278,7 @@ class Placement:
             for consumer in self._consumers:
                 consumer.run_queue.resize(self._part)
         if (processes := self._processes) is not None:
-            total = self._options.process_pool_size or max(self.concurrency, self._siblings.kept)
+            total = max_task_processes(self._options, concurrency=self.concurrency, worker_processes=self.process_count)
             processes.resize(self._siblings.task_process_limit(total))
             self._own[TASK_PROCESSES] = max(processes.size, processes.busy)
 
