@@ -106,6 +106,20 @@ async def test_burst_after_a_change_runs_the_old_release(project: Project, setup
         assert (release, pid in children_of(worker.pid)) == ("three", False)
 
 
+async def test_file_that_is_about_to_be_reloaded_causes_no_warning(
+    project: Project, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    project.write("one")
+    # A write through this link is a change that the watcher has not noticed yet.
+    (link := tmp_path_factory.mktemp("unwatched") / "pulled.py").hardlink_to(project.folder / "pulled.py")
+    async with project.start("--reload") as worker:
+        link.write_text(link.read_text().replace("'one'", "'two'"))
+        await project.work.options(timeout=0.1).aenqueue(600)  # Ends the task process.
+        await worker.wait_for_log("JobTimeoutError")
+        [(release, _)] = await project.run()
+        assert (release, count(worker.log, CHANGED), count(worker.log, "can run at a time")) == ("two", 0, 0)
+
+
 async def test_process_of_an_upgraded_echomq_does_not_serve_the_old_supervisor(project: Project) -> None:
     project.write("one")
     (site := project.folder / "site").mkdir()

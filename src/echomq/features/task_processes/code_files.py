@@ -4,11 +4,12 @@ The worker process notes the state of each file that it has imported. Task proce
 imported, for example inside a task. A new task process compares those states with the disk before and after its import,
 and runs no job if a file has changed.
 
-Two kinds of file do not count:
+These kinds of file do not count:
 
 - The standard library, which the system may update at any time, and the modules that precede the application.
 - A file that the application generates. A file that is about as new as the worker process may be one, and only counts
   once a task process has imported the same file without rewriting it.
+- A file that `--reload` watches, because its change restarts the worker anyway.
 """
 
 import os
@@ -41,14 +42,18 @@ class FileState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class CodeFiles:
     """The files of a worker process's release. Create this before the import, and call `record_import` after it.
 
+    Args:
+        watched: The directory that `--reload` watches.
+
     Attributes:
         states: What a new task process has to find, by path.
         is_outdated: Whether the latest task process has found a changed file.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, watched: Path | None = None) -> None:
         self.states: dict[str, FileState] = {}
         self.is_outdated = False
+        self._watched = watched
         self._new_since_ns = (SYSTEM_CLOCK.unix_ms() - _TIMESTAMP_PRECISION_MS) * 10**6
         self._unconfirmed: dict[str, FileState] = {}
         self._last_own_module = next(reversed(sys.modules))
@@ -61,6 +66,8 @@ class CodeFiles:
     def add(self, states: Mapping[str, FileState]) -> None:
         """Note files that a task process has imported."""
         for path, state in states.items():
+            if self._is_watched(path):
+                continue
             if self._unconfirmed.pop(path, None) == state or state.modified_ns < self._new_since_ns:
                 self.states.setdefault(path, state)
 
@@ -73,6 +80,11 @@ class CodeFiles:
                 changed_file,
             )
         self.is_outdated = changed_file is not None
+
+    def _is_watched(self, path: str) -> bool:
+        if self._watched is None or _INSTALLED in path:
+            return False
+        return path.endswith(".py") and Path(path).is_relative_to(self._watched)
 
 
 class CodeCheck:

@@ -27,6 +27,7 @@ import threading
 from collections.abc import Coroutine, Iterator
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -164,7 +165,7 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     imported: _Import | BaseException
     try:
         _check_supervisor(start.assignment)
-        code = None if config.preload else CodeFiles()
+        code = None if config.preload else CodeFiles(Path.cwd() if config.reload else None)
         app = load_app(config.app)
         if code is not None:
             code.record_import()
