@@ -94,13 +94,14 @@ def seeded_deployment(app: EchoMQ) -> Iterator[Deployment]:  # noqa: C901 - defi
         if not is_seeded.is_set():
             raise error
 
+    # The tasks use threads, because their jobs run beside the job of `import_catalog`, which stays active.
     @app.cron("0 0 1 1 *", name="new-year-card", args=("all@example.com", HOSTILE))
     @app.every(86_400, name="daily-digest", args=("team@example.com", "Digest"))
-    @app.task(name="shop.send_email", result_ttl=3600)
+    @app.task(name="shop.send_email", result_ttl=3600, executor="thread")
     def send_email(to: str, subject: str) -> dict[str, str]:
         return {"to": to, "subject": subject}
 
-    @app.task(name="shop.import_catalog")
+    @app.task(name="shop.import_catalog", executor="thread")
     def import_catalog(ctx: Context, rows: list[str]) -> None:
         for row in rows:
             ctx.log(row)
@@ -109,15 +110,15 @@ def seeded_deployment(app: EchoMQ) -> Iterator[Deployment]:  # noqa: C901 - defi
         while not (release.wait(0.05) or ctx.cancelled):
             pass
 
-    @app.task(name="shop.call_webhook", backoff=Backoff.fixed(3600))
+    @app.task(name="shop.call_webhook", backoff=Backoff.fixed(3600), executor="thread")
     def call_webhook(url: str) -> None:
         fail_while_seeding(TimeoutError(f"{url} did not respond"))
 
-    @app.task(name="shop.charge_card", max_attempts=2, backoff=Backoff.fixed(0.001))
+    @app.task(name="shop.charge_card", max_attempts=2, backoff=Backoff.fixed(0.001), executor="thread")
     def charge_card(order_id: int, card_number: str) -> None:
         fail_while_seeding(ConnectionError("the payment gateway refused the connection"))
 
-    @app.task(name="shop.parse_upload", max_attempts=1)
+    @app.task(name="shop.parse_upload", max_attempts=1, executor="thread")
     def parse_upload(ctx: Context, rows: list[str]) -> None:
         ctx.log(HOSTILE)
         fail_while_seeding(ValueError(" ".join(rows)))
