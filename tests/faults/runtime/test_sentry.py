@@ -55,7 +55,7 @@ def customers_in(event: Any) -> set[str]:
 async def test_each_dead_job_has_one_event_with_only_its_own_data(
     server: RealServer, tmp_path: Path, setup: str, flags: tuple[str, ...]
 ) -> None:
-    path, tasks = tmp_path / "events", ["thread", "coroutine", "process", "batch", "single", "default"] * 2
+    path, tasks = tmp_path / "events", ["batch"] * 2 + ["thread", "coroutine", "process", "single", "default"] * 2
     customers = [f"customer-{number}" for number in range(len(tasks))]
     environ = {"SENTRY_SETUP": setup, "SENTRY_EVENTS": str(path), "ECHOMQ_PROCESSES": ""}
     async with EchoMQ(server.url) as app, start_worker(server.url, *flags, app=APP, **environ) as worker:  # type: ignore[arg-type]
@@ -64,9 +64,12 @@ async def test_each_dead_job_has_one_event_with_only_its_own_data(
         scheduled = await app.ajobs("tracked").enqueue_in(b'{"task": "succeed"}', delay_ms=3_600_000)
         await app.ajobs("tracked").cancel(scheduled.job_id)
         await worker.wait_for_log("Discard hook ran")
-        job_ids = [
-            await enqueue(app, task, customer, **({"value": customer} if task in ("batch", "single") else {}))
-            for task, customer in zip(tasks, customers, strict=True)
+        # A batch that waits behind other jobs may be released, and its jobs may then run separately.
+        job_ids = [await enqueue(app, "batch", customer, value=customer) for customer in customers[:2]]
+        await worker.wait_for_log("echomq.worker.dead", times=2)
+        job_ids += [
+            await enqueue(app, task, customer, **({"value": customer} if task == "single" else {}))
+            for task, customer in zip(tasks[2:], customers[2:], strict=True)
         ]
         await worker.wait_for_log("echomq.worker.dead", times=len(tasks))
         worker.signal(signal.SIGTERM)
@@ -98,7 +101,7 @@ async def test_each_dead_job_has_one_event_with_only_its_own_data(
 
     # Both process jobs have run in one task process.
     messages = {event["message"]: event for event in events if "message" in event}
-    expected = [customers[2], customers[8]]
+    expected = [customers[4], customers[9]]
     assert sorted(messages) == [f"Message for {customer}" for customer in expected]
     for customer in expected:
         event = messages[f"Message for {customer}"]
