@@ -80,6 +80,12 @@ def predict(size: int, seconds: float = 0, gate: str = "/") -> int:
     return wait(seconds, gate)
 
 
+@app.task(max_attempts=1)
+def predict_in_parts(size: int, is_part: bool = False) -> int:
+    _load_model(size)
+    return os.getpid() if is_part else predict_in_parts.enqueue(size, True).result()
+
+
 @app.task
 def open_browser(size: int) -> int:
     code = f"pages = b'x' * {size} * 2**20; print(flush=True); input()"

@@ -61,6 +61,14 @@ class Machine:
                 yield worker
             assert limit is None or limit.killed == []
 
+    async def grow(self, worker: WorkerCommand, size: int) -> set[int]:
+        """Have light jobs grow the pool, and return its processes, which are idle again."""
+        jobs = await self.tasks.wait.aenqueue_many([(0, str(self.gate))] * size)
+        await worker.wait_for_output("waiting", times=size)
+        pids = await self.finish(jobs)
+        self.gate.unlink()
+        return pids
+
     async def finish(self, jobs: Sequence[JobHandle[int]]) -> set[int]:
         self.gate.touch()
         return await results(jobs)
@@ -167,6 +175,35 @@ class TestMemory:
             await worker.wait_for_log(LIMITED)
             assert len(await machine.finish(jobs)) == 1
         assert count(worker.log, "Replacing") == 0
+
+    @pytest.mark.parametrize("is_loaded", [False, True])
+    async def test_model_is_not_copied_into_the_processes_of_a_grown_pool(
+        self, machine: Machine, is_loaded: bool
+    ) -> None:
+        async with machine.start("--concurrency=6", memory=512) as worker:
+            await machine.grow(worker, 4)
+            if is_loaded:
+                await results([await machine.tasks.predict.aenqueue(200)])
+            jobs = await machine.tasks.predict.aenqueue_many([(200, 0, str(machine.gate))] * 4)
+            await worker.wait_for_log("predict is limited to 1 of")
+            other = await results([await machine.tasks.wait.aenqueue()])
+            assert len(pids := await machine.finish(jobs)) == 1
+            assert pids != other
+
+    async def test_model_that_fits_is_copied_into_the_processes_of_a_grown_pool(self, machine: Machine) -> None:
+        async with machine.start() as worker:
+            pids = await machine.grow(worker, 4)
+            jobs = await machine.tasks.predict.aenqueue_many([(30, 0, str(machine.gate))] * 4)
+            await worker.wait_for_output("waiting", times=8)
+            assert await machine.finish(jobs) == pids
+
+    async def test_deadlock_is_detected_beside_processes_that_have_no_room_for_the_model(
+        self, machine: Machine
+    ) -> None:
+        async with machine.start(MAX_PROCESS_BYTES=str(100 * MIB)) as worker:
+            await machine.grow(worker, 2)
+            with pytest.raises(JobFailedError, match="task process that this worker can start"):
+                await results([await machine.tasks.predict_in_parts.aenqueue(120)])
 
     async def test_growth_resumes_beside_a_long_job(self, machine: Machine) -> None:
         async with machine.start() as worker:

@@ -214,6 +214,8 @@ class ProcessPool:
     @property
     def unreachable(self) -> int:
         """How many of its `size` processes the pool cannot start, even if all of its jobs only wait."""
+        if self._scaler.is_withholding:  # The idle processes are of no use to the jobs that wait.
+            return max(0, self.size - max(1, self.busy))
         is_capped = self._growth_pause.failures or self._scaler.cap not in (None, Cap.CPUS)
         return max(0, self.size - max(1, self.count)) if is_capped else 0
 
@@ -377,7 +379,11 @@ class ProcessPool:
             return
         self._is_serving = True
         try:
-            while self._line and (process := self._pop_idle()) is not None:
+            while self._line and self.idle:
+                if next(iter(self._line)).load.task_name not in self._scaler.light_tasks and not self._match():
+                    break
+                if (process := self._pop_idle()) is None:
+                    continue
                 waiter = self._line.popitem(last=False)[0]
                 self.busy += 1
                 process.task_name = name = waiter.load.task_name
@@ -390,8 +396,29 @@ class ProcessPool:
         finally:
             self._is_serving = False
 
+    def _match(self) -> bool:
+        """Make the oldest job that may have an idle process the next to get that process. False if there is none."""
+        refused = set()
+        for waiter in self._line:
+            if (name := waiter.load.task_name) in refused:
+                continue
+            if (process := self._scaler.assign(name)) is not None:
+                self._line.move_to_end(waiter, last=False)
+                self.idle.remove(process)
+                self.idle.append(process)
+                return True
+            refused.add(name)
+        return False
+
+    def offer_idle(self) -> None:
+        """Hand idle processes to the jobs that the scaler has held back, as far as it allows that by now."""
+        self._end_turn(0)
+
     def _grow(self) -> None:
         """Respond to jobs that have to wait."""
+        if self.idle:
+            self._scaler.watch_held_jobs()
+            return
         if self.busy:
             if self.busy < self.size:
                 self._scaler.watch_line()
@@ -611,15 +638,15 @@ class ProcessPool:
         return process
 
     def _pop_idle(self) -> TaskProcess | None:
-        while self.idle:
-            process = self.idle.pop()
-            if not process.is_connected:
-                self._discard(process)
-            elif process.flags[_IS_EXITING_LIFESPANS]:  # A lifespan has failed.
-                self._retire(process)
-            else:
-                process.has_been_idle = True
-                return process
+        """Take the last idle process. Returns None if that process is broken."""
+        process = self.idle.pop()
+        if not process.is_connected:
+            self._discard(process)
+        elif process.flags[_IS_EXITING_LIFESPANS]:  # A lifespan has failed.
+            self._retire(process)
+        else:
+            process.has_been_idle = True
+            return process
         return None
 
     async def _spawn(self) -> TaskProcess:

@@ -2,6 +2,9 @@
 
 The worker claims a few more jobs than it has free processes, so a backlog on the server shows as jobs in the pool's
 line. While jobs are in the line, the scaler samples what the running jobs do. It also measures the memory every second.
+
+Giving a task to a process that has never run it is growth too, because the task may load a model there. Unless the task
+has proved light, its jobs are *held* in the line, beside idle processes, until the scaler has found room.
 """
 
 import asyncio
@@ -34,6 +37,8 @@ _SAMPLES_BETWEEN_STEPS: Final = 2
 _SHORT_JOBS_PER_PROCESS: Final = 4
 """How many short jobs may wait for each process of a pool that does not grow. That is at most 80 ms of work."""
 _MAX_BYTES_GAINED_PER_S: Final = 20 * MIB
+_MAX_LIGHT_BYTES: Final = 16 * MIB
+"""A task whose first job adds no more than this to its process may run in any process."""
 _MEMORY_INTERVAL_S: Final = 1.0
 _MAX_MEASUREMENT_AGE_S: Final = 10.0
 """A full measurement is slow, so it is only repeated sooner than this if a process has changed its resident size."""
@@ -98,6 +103,9 @@ class ScaledPool(Protocol):
     def give_up(self, process: TaskProcess) -> None:
         """Let an idle process exit without a replacement."""
 
+    def offer_idle(self) -> None:
+        """Hand idle processes to the held jobs that `Scaler.assign` has one for."""
+
     async def maintain(self) -> None:
         """Do the pool's periodic work, after each measurement."""
 
@@ -109,6 +117,14 @@ class _Measurement(NamedTuple):
     programs: dict[int, int]
 
 
+class _FirstJob(NamedTuple):
+    """The first job of a task in a process, with the size and the job count that the process had before."""
+
+    task: str
+    resident_bytes: int
+    job_count: int
+
+
 @dataclass(slots=True)
 class _Usage:
     """What is known of one process that is ready."""
@@ -116,6 +132,9 @@ class _Usage:
     resting_resident_bytes: int  # When it last had no job.
     latest: _Measurement = field(default_factory=lambda: _Measurement(MemoryUse(0, 0, 0), {}))
     lasting_programs: Collection[int] = ()  # Those that are older than its job, such as a browser.
+    started_for: Collection[str] = ()  # The tasks for which there was room when the process was added.
+    tasks: set[str] = field(default_factory=set)  # Those that it was assigned before they had proved light.
+    first_job: _FirstJob | None = None  # Until that job has ended.
     is_surplus: bool = False
     seen_job_count: int = 0
     used_at: float = field(default_factory=SYSTEM_CLOCK.monotonic)
@@ -136,23 +155,36 @@ class Scaler:
 
     Attributes:
         cap: What kept the pool from growing when jobs last waited, unless that has changed since.
+        light_tasks: The tasks whose jobs may take any idle process, without `assign`.
     """
 
     def __init__(self, pool: ScaledPool, options: ScalingOptions, job_table: JobTable | None) -> None:
         self.cap: Cap | None = None
+        self.light_tasks: set[str] = set()
         self._pool = pool
         self._options = options
         self._job_table = job_table
         self._cpus = math.ceil(available_cpus() / options.worker_processes)
         self._usage: dict[TaskProcess, _Usage] = {}
         self._measured_tasks: set[str] = set()
+        self._task_bytes: dict[str, int] = {}  # The most that a task's first job has left in a process.
+        self._permits: Counter[str] = Counter()  # How many further processes each task may be assigned.
+        self._growing_for: Collection[str] = ()
+        self._refused_at: dict[str, float] = {}  # When there last was no room for a task in another process.
         self._process_bytes = 0
         self._uncopied_bytes: int | None = None  # How much larger this process is than a task process.
         self._is_full = False  # Whether the cap applies to every job, so that claiming further jobs is pointless.
-        self._logged: set[Cap | None] = set()
+        self._logged: set[Cap | str | None] = set()
         self._measured_at = self._next_decision_at = -math.inf
         self._watching: asyncio.Task[None] | None = None
+        self._watching_held: asyncio.Task[None] | None = None
         self._measuring: asyncio.Task[None] | None = None
+
+    @property
+    def is_withholding(self) -> bool:
+        """Whether jobs keep being held for lack of room. They leave the line and return, so this lasts a little."""
+        since = SYSTEM_CLOCK.monotonic() - 3 * _MEMORY_INTERVAL_S
+        return any(refused_at > since for refused_at in self._refused_at.values())
 
     def lookahead(self, ready: int, *, has_short_jobs: bool) -> int:
         """Return how many jobs to claim beyond the `ready` processes. Those jobs show whether the pool should grow."""
@@ -165,7 +197,7 @@ class Scaler:
 
     def add(self, process: TaskProcess) -> None:
         """Begin to watch a process that has become ready."""
-        self._usage[process] = _Usage(machine.resident_bytes(process.pid))
+        self._usage[process] = _Usage(machine.resident_bytes(process.pid), started_for=self._growing_for)
         self.start()
 
     def remove(self, process: TaskProcess) -> None:
@@ -178,7 +210,7 @@ class Scaler:
 
     def close(self) -> None:
         """Cancel the background work."""
-        for task in filter(None, (self._watching, self._measuring)):
+        for task in filter(None, (self._watching, self._watching_held, self._measuring)):
             with contextlib.suppress(RuntimeError):  # The event loop is already closed.
                 task.cancel()
 
@@ -189,6 +221,7 @@ class Scaler:
             return True
         usage.resting_resident_bytes = machine.resident_bytes(process.pid)
         self._measured_tasks.add(process.task_name)
+        self._end_first_job(process, usage)
         self._publish()
         return not usage.is_surplus or len(self._usage) == 1
 
@@ -206,6 +239,108 @@ class Scaler:
         memory = await self._read_memory()
         room = scaling.find_room(memory, copies_large=self._options.is_size_chosen, wanted=1)
         return None if room.cap is None else _describe(room, memory)
+
+    # Giving a task to further processes
+
+    def assign(self, task: str) -> TaskProcess | None:
+        """Return the idle process for a job, preferably one that has run its task, or None if the job is to be held."""
+        idle = self._pool.idle
+        if task in self.light_tasks:
+            return idle[-1]
+        usages = [(process, self._usage.get(process)) for process in reversed(idle)]
+        for process, usage in usages:
+            if usage is None or task in usage.tasks:
+                return process
+        for process, usage in usages:
+            if usage is not None and not process.job_count and task in usage.started_for:
+                return self._begin_first_job(process, task)
+        if self._count_processes(task):
+            if self._permits[task] <= 0:
+                return None
+            self._permits[task] -= 1
+        return self._begin_first_job(idle[-1], task)
+
+    def watch_held_jobs(self) -> None:
+        """Look for room until no job is held. Call this whenever a job has to wait although a process is idle."""
+        if self._watching_held is None:
+            self._watching_held = asyncio.create_task(self._watch_held_jobs(), context=Context())
+
+    def _count_processes(self, task: str) -> int:
+        return sum(task in usage.tasks for usage in self._usage.values())
+
+    def _begin_first_job(self, process: TaskProcess, task: str) -> TaskProcess:
+        usage, process.needs_check = self._usage[process], True
+        usage.tasks.add(task)
+        usage.first_job = _FirstJob(task, machine.resident_bytes(process.pid), process.job_count)
+        return process
+
+    def _end_first_job(self, process: TaskProcess, usage: _Usage) -> None:
+        job, usage.first_job = usage.first_job, None
+        if job is None:
+            return
+        if process.job_count == job.job_count or process.task_name != job.task:  # The job was never sent.
+            usage.tasks.discard(job.task)
+            return
+        gain = max(self._task_bytes.get(job.task, 0), usage.resting_resident_bytes - job.resident_bytes)
+        self._task_bytes[job.task] = gain
+        if gain <= _MAX_LIGHT_BYTES:
+            self.light_tasks.add(job.task)
+        else:
+            self.light_tasks.discard(job.task)
+
+    def _read_gains(self) -> dict[tuple[str, int], int]:
+        """Return what each running first job has added to its process so far, by task and process id."""
+        return {
+            (job.task, process.pid): max(0, machine.resident_bytes(process.pid) - job.resident_bytes)
+            for process, usage in self._usage.items()
+            if (job := usage.first_job) is not None and process not in self._pool.idle
+        }
+
+    async def _watch_held_jobs(self) -> None:
+        try:
+            samples = _SAMPLES_BEFORE_GROWTH
+            while self._pool.idle and self._pool.waiting_tasks:
+                before, interval_s = self._read_gains(), samples * _SAMPLE_INTERVAL_S
+                await asyncio.sleep(interval_s)
+                max_gain, samples = _MAX_BYTES_GAINED_PER_S * interval_s, _SAMPLES_BEFORE_GROWTH
+                gains = self._read_gains()  # A job that has begun meanwhile has had no time to show its size.
+                growing = {key[0] for key in gains if key not in before or gains[key] - before[key] > max_gain}
+                for task in dict.fromkeys(self._pool.waiting_tasks):
+                    is_loading = task in growing and task not in self._task_bytes  # Its size is not known yet.
+                    if not is_loading and (count := await self._count_further_processes(task)):
+                        self._permits[task], samples = count, _SAMPLES_BETWEEN_STEPS
+                    self._pool.offer_idle()
+                    self._permits.clear()
+        finally:
+            self._watching_held = None
+
+    async def _count_further_processes(self, task: str) -> int:
+        """Return how many more of the idle processes may load what the task's first jobs have loaded."""
+        gains, sizes = self._read_gains(), dict(self._task_bytes)
+        for (name, _), gain in gains.items():
+            if name not in self._task_bytes:
+                sizes[name] = max(sizes.get(name, 0), gain)
+        wanted = scaling.GROWTH_FACTOR * self._count_processes(task)
+        if not wanted or (needed := sizes.get(task, 0)) <= _MAX_LIGHT_BYTES:
+            return wanted
+        if SYSTEM_CLOCK.monotonic() < self._refused_at.get(task, -math.inf) + _MEMORY_INTERVAL_S:  # Measuring is slow.
+            return 0
+        unloaded = sum(max(0, sizes[name] - gain) for (name, _), gain in gains.items())
+        await self.measure()
+        _, free, allowed, _ = await self._read_memory()
+        memory = Memory(
+            needed, None if free is None else max(0, free - unloaded), None if allowed is None else allowed - unloaded
+        )
+        room = scaling.find_room(memory, copies_large=self._options.is_size_chosen, wanted=wanted)
+        if room.cap is None:
+            self._refused_at.pop(task, None)
+            return room.processes
+        self._refused_at[task] = SYSTEM_CLOCK.monotonic()
+        if task not in self._logged:
+            self._logged.add(task)
+            message = "Task %s is limited to %d of %d task processes, although its jobs are waiting: %s."
+            LOG.warning(message, task, self._count_processes(task), self._pool.count, _describe(room, memory))
+        return 0
 
     # Growing
 
@@ -254,7 +389,7 @@ class Scaler:
 
     async def _grow(self, running: dict[TaskProcess, RunningJob]) -> bool:
         """Add the processes that are of use and fit, and return whether there were any."""
-        waiting = self._pool.waiting_tasks
+        waiting = [] if self._pool.idle else self._pool.waiting_tasks  # Held jobs have no use for a further process.
         if not self._count_wanted(list(running.values()), waiting) or SYSTEM_CLOCK.monotonic() < self._next_decision_at:
             return False
         tasks = {job.task for job in running.values()}
@@ -282,7 +417,11 @@ class Scaler:
                 self._next_decision_at = SYSTEM_CLOCK.monotonic() + _MEMORY_INTERVAL_S
             return False
         LOG.debug("Starting task processes: %d more, because jobs keep waiting", room.processes)
-        await self._pool.add(room.processes)
+        self._growing_for = {*self._task_bytes, *(job.task for job in jobs)}.intersection(waiting)
+        try:
+            await self._pool.add(room.processes)
+        finally:
+            self._growing_for = ()
         return True
 
     def _count_wanted(self, running: Sequence[RunningJob], waiting: Sequence[str]) -> int:
