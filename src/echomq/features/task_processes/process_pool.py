@@ -216,7 +216,7 @@ class ProcessPool:
         """How many of its `size` processes the pool cannot start, even if all of its jobs only wait."""
         if self._scaler.is_withholding:  # The idle processes are of no use to the jobs that wait.
             return max(0, self.size - max(1, self.busy))
-        is_capped = self._growth_pause.failures or self._scaler.cap not in (None, Cap.CPUS)
+        is_capped = not self._growth_pause.is_over or self._scaler.cap not in (None, Cap.CPUS)
         return max(0, self.size - max(1, self.count)) if is_capped else 0
 
     def resize(self, size: int) -> None:

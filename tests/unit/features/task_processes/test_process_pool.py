@@ -330,6 +330,19 @@ class TestSpawnFailure:
             assert await get_pid(pool) in pool.pids
 
     @pytest.mark.slow
+    async def test_pool_only_counts_as_capped_until_it_may_try_again(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """The detection of deadlocks takes unreachable processes for exhausted."""
+        monkeypatch.setattr(process_pool, "SYSTEM_CLOCK", clock := mock.Mock(**{"monotonic.return_value": 0}))
+        async with open_pool(3) as pool:
+            await pool.start([request_for(cpu_tasks.pid).load])
+            monkeypatch.setattr(TaskProcess, "start", mock.AsyncMock(side_effect=OUT_OF_FILES))
+            for _ in range(2):
+                await pool.add(1)
+                assert pool.unreachable == 2
+                clock.monotonic.return_value += 3600
+                assert pool.unreachable == 0
+
+    @pytest.mark.slow
     async def test_job_uses_process_that_became_idle_meanwhile(self, monkeypatch: pytest.MonkeyPatch) -> None:
         started, proceed = asyncio.Event(), asyncio.Event()
 
