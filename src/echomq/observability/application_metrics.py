@@ -7,10 +7,10 @@ deletes those files, but task processes come and go. So the supervisor adds the 
 """
 
 import contextlib
-import fcntl
 import os
 import re
 import shutil
+import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -23,6 +23,9 @@ from prometheus_client.multiprocess import MultiProcessCollector
 
 from echomq._utils.log_throttle import LogThrottle
 from echomq.supervisor.log_config import LOG
+
+if sys.platform != "win32":
+    import fcntl
 
 DIRECTORY_VARIABLE: Final = "PROMETHEUS_MULTIPROC_DIR"
 
