@@ -394,6 +394,21 @@ def test_a_stopped_job_is_judged_by_its_options(name: str, damage: Callable[[Fac
     assert name in check(history)
 
 
+def test_a_default_job_is_only_interrupted_in_its_task_process_at_the_end_of_a_shutdown() -> None:
+    events = [Event(0.5, "enqueue", [Call(1, "a", work=9, blocks=True)]), Event(1, "deploy")]
+    history = simulate(Plan(1, {"a": {SYNC: True}}, events, task_processes=True))
+    assert check(history) == {}
+    damages: list[Callable[[Facts], object]] = [
+        lambda f: change(interrupt(f, 1), start=interrupt(f, 1).start - 0.5),
+        lambda f: change(interrupt(f, 1), error="SystemExit"),
+        lambda f: change(run(f, 1), task_process=0),
+    ]
+    for damage in damages:
+        damaged = deepcopy(history)
+        damage(Facts(damaged))
+        assert "interruptible_threads_stop" in check(damaged)
+
+
 def plan_default_jobs(*, task_processes: bool) -> Plan:
     calls = [Call(number, "default" if number < 4 else "thread", work=2) for number in range(1, 6)]
     tasks: dict[str, Options] = {"default": {SYNC: True}, "thread": THREAD}

@@ -6,7 +6,7 @@ from math import inf
 
 from tests.simulator.checks.facts import POSTPONEMENTS, RECONNECT, TICK, TRANSIT, Facts, overlaps
 from tests.simulator.history import Action, Effect, Interrupt, Run, Step
-from tests.simulator.plan import LEASE, MAX_SHUTDOWN_KILLS, SYNC
+from tests.simulator.plan import CANCEL_TIMEOUT, LEASE, MAX_SHUTDOWN_KILLS, SYNC
 
 
 def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
@@ -135,15 +135,17 @@ def _was_killed_in_shutdown(facts: Facts, run: Run) -> bool:
 
 
 def interruptible_threads_stop(facts: Facts) -> Iterator[str]:
-    """A thread that has opted in gets one `CancelledError` when it has to stop: promptly, and in the task's code."""
+    """A thread that has opted in gets one `CancelledError` when it has to stop: promptly, and in the task's code.
+
+    Any other `def` task only gets one in a task process, `cancel_timeout` after the shutdown timeout.
+    """
     interrupts = facts.history.all(Interrupt)
     for interrupt in (each for each in interrupts if each.error != "JobTimeoutError"):
         time = interrupt.start
         if interrupt.is_in_echomq or not interrupt.serials:
             yield f"{interrupt.error} was raised outside the code of a task at {time:.3f}"
         for run in (facts.runs[serial - 1] for serial in interrupt.serials):
-            is_expected = "interruptible" in run.declared and interrupt.error == "CancelledError"
-            if not (is_expected and _may_be_stopped(facts, run, time)):
+            if not (interrupt.error == "CancelledError" and _may_be_interrupted(facts, run, time)):
                 yield f"job #{run.number} got a {interrupt.error} that was not its own at {time:.3f}"
             if sum(run.serial in other.serials for other in interrupts) > 1:
                 yield f"job #{run.number} got two exceptions in one attempt"
@@ -158,6 +160,12 @@ def interruptible_threads_stop(facts: Facts) -> Iterator[str]:
             deadline = min(_interruption_deadline(facts, run), _handover_deadline(facts, run))
             if _stopped_at(facts, run) > deadline + TRANSIT:
                 yield f"the thread of job #{run.number} was not interrupted at {deadline:.3f}"
+
+
+def _may_be_interrupted(facts: Facts, run: Run, time: float) -> bool:
+    if "interruptible" in run.declared:
+        return _may_be_stopped(facts, run, time)
+    return bool(run.task_process) and facts.shutdown_deadline(run) + CANCEL_TIMEOUT <= time
 
 
 def _handover_deadline(facts: Facts, run: Run) -> float:
