@@ -427,6 +427,22 @@ def test_default_jobs_that_take_no_turns_are_noticed(monkeypatch: pytest.MonkeyP
     assert "default_jobs_have_their_process" in check(simulate(plan_default_jobs(task_processes=False)))
 
 
+def test_an_async_job_only_passes_a_released_job_that_cannot_have_the_worker_process() -> None:
+    calls = [Call(1, "default", work=9), Call(2, "default"), Call(3, "async", outcomes=["snooze"])]
+    events = [Event(at, "enqueue", [call]) for at, call in zip((0.5, 7, 7.002), calls, strict=True)]
+    history = simulate(Plan(1, {"default": {SYNC: True}, "async": {}}, events, workers=1))
+    assert check(history) == {}
+    damages: list[Callable[[Facts], object]] = [
+        lambda f: change(run(f, 1), end=6),
+        lambda f: change(run(f, 1), task_process=1),
+        lambda f: [change(each, declared=THREAD) for each in f.runs if each.number == 3],
+    ]
+    for damage in damages:
+        damaged = deepcopy(history)
+        damage(Facts(damaged))
+        assert "released_jobs_keep_their_turn" in check(damaged)
+
+
 KILL_PLAN = Plan(
     1,
     {"a": {}},

@@ -7,7 +7,7 @@ from math import inf
 from tests.simulator.checks.facts import TICK, Facts, parse_rate
 from tests.simulator.checks.periods import Period, crowded, gaps, within
 from tests.simulator.history import Run, Stay
-from tests.simulator.plan import PAUSE
+from tests.simulator.plan import PAUSE, SYNC, is_exclusive
 
 _MIN_JOB = 1.0
 """A shorter job counts as this long in the bound."""
@@ -76,12 +76,26 @@ def _find_overtaker(facts: Facts, claim: Stay) -> Run | None:
     if not rivals:  # Other shards and queues compete for the same slots, unless the job waits for its queue's cap.
         caps = facts.plan.caps_of(claim.queue)
         rivals = [run for run in started if all(run.queue in queues for queues, _ in caps)]
-    if not rivals or claim.end - claim.start < _MIN_WAIT_FOR_SLOT:
+    if not rivals or claim.end - claim.start < _MIN_WAIT_FOR_SLOT or _lacks_process(facts, claim, rivals[-1]):
         return None
     members = [facts.runs[serial - 1] for serial in rivals[-1].batch] or rivals[-1:]
     is_later = any(facts.claimed_at(run) > claim.start for run in members)
     has_waited_less = all(count_releases(run.job_id) < max(count_releases(claim.job_id), 1) for run in members)
     return members[0] if is_later and has_waited_less else None
+
+
+def _lacks_process(facts: Facts, claim: Stay, rival: Run) -> bool:
+    """Return whether an async job took nothing from a `def` job, which another one kept out of the worker process."""
+    declared = facts.jobs[claim.job_id].origin.declared
+    if SYNC in rival.declared or SYNC not in declared:
+        return False
+    return any(
+        (is_exclusive(declared) or is_exclusive(run.declared))
+        and not (facts.plan.model_concurrency and {claim.queue, run.queue} <= set(facts.plan.model_queues))
+        for run in facts.runs
+        if SYNC in run.declared and (run.worker, run.task_process) == (claim.process, 0)
+        if run.start <= rival.start < run.end
+    )
 
 
 class _Lane:
