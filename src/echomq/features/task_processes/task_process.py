@@ -159,7 +159,7 @@ class TaskProcess(asyncio.Protocol):
             flags = mmap.mmap(flags_fd, 0)
             forked = None if fork_server is None else await fork_server.fork_task_process(flags_fd, cwd)
             child = forked or ChildInterpreter(
-                f"{__package__}.process_main:main",
+                f"{__package__}.child.process_main:main",
                 PROCESS_MARKER,
                 {**kwargs, "flags_fd": flags_fd},
                 pass_fds=[flags_fd],

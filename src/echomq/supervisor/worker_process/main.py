@@ -59,7 +59,7 @@ from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import Siblings, SiblingTable
 from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError, ValidationError
-from echomq.features.task_processes import process_main
+from echomq.features.task_processes.child import process_main
 from echomq.features.task_processes.code_files import CodeFiles
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.features.task_processes.fork_server import ForkClient, start_fork_server

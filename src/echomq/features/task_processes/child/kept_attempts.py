@@ -25,7 +25,7 @@ from echomq.engine.worker.execution.hooks import HookCall, await_hooks, call_hoo
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.tracebacks import clear_locals
 from echomq.features.task_processes.ipc import HookRequest, RunResult
-from echomq.features.task_processes.lifespans import ProcessLifespans
+from echomq.features.task_processes.child.lifespans import ProcessLifespans
 
 _Hook = Callable[..., Any]
 

@@ -23,8 +23,8 @@ from echomq.features.task_processes.ipc import (
     LoadRequest,
     find_task,
 )
-from echomq.features.task_processes.kept_attempts import KeptAttempts
-from echomq.features.task_processes.lifespans import ProcessLifespans
+from echomq.features.task_processes.child.kept_attempts import KeptAttempts
+from echomq.features.task_processes.child.lifespans import ProcessLifespans
 
 MAIN_MODULE_NAME: Final = "__mp_main__"
 """The name under which the worker's main script is imported, so that its `__main__` block does not run."""

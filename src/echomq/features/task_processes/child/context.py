@@ -21,7 +21,7 @@ from echomq.features.steps.attempt import StepBackend
 from echomq.features.steps.replay import JournalReply, Replay
 from echomq.features.steps.sync import request_journal
 from echomq.features.task_processes.ipc import SharedFlag, UpdateReply, UpdateRequest
-from echomq.features.task_processes.loading import AppParts
+from echomq.features.task_processes.child.loading import AppParts
 from echomq.features.workflows.handle import WorkflowBackend
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord

@@ -28,9 +28,9 @@ from echomq.engine.worker.sentry import SDK_MODULE, enter_scope, record_failure
 from echomq.engine.worker.tracebacks import clear_locals, user_traceback
 from echomq.errors import InvalidResultError, JobTimeoutError
 from echomq.features.task_api.task import backend_of
-from echomq.features.task_processes.batches import choose_outcomes, start_batch
-from echomq.features.task_processes.channel import WorkerChannel
-from echomq.features.task_processes.context import IpcContextBackend
+from echomq.features.task_processes.child.batches import choose_outcomes, start_batch
+from echomq.features.task_processes.child.channel import WorkerChannel
+from echomq.features.task_processes.child.context import IpcContextBackend
 from echomq.features.task_processes.ipc import (
     SHARED_STOP_REASON,
     RunRequest,
@@ -38,7 +38,7 @@ from echomq.features.task_processes.ipc import (
     SharedFlag,
     read_shared,
 )
-from echomq.features.task_processes.loading import LoadedTask, TaskCache
+from echomq.features.task_processes.child.loading import LoadedTask, TaskCache
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
