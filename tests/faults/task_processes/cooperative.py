@@ -1,4 +1,4 @@
-"""Tasks that name no executor, and print how far they get when they are told to stop."""
+"""Tasks that name no executor, and print how far they get when they are asked to stop."""
 
 import asyncio
 import hashlib
@@ -74,9 +74,9 @@ def unaware(gate: str) -> int:
     return 40
 
 
-@app.task(name="bystander", executor="thread")
-def bystander() -> None:
-    emit("bystander runs")
+@app.task(name="neighbor", executor="thread")
+def neighbor() -> None:
+    emit("neighbor runs")
     time.sleep(3600)
 
 

@@ -31,8 +31,8 @@ def read_rows(worker: WorkerCommand) -> list[int]:
 
 async def cancel_another_job(worker: WorkerCommand, tasks: ModuleType) -> None:
     """Wait until the worker has the earlier cancellations, which it does not log while a step runs."""
-    job = await tasks.bystander.aenqueue()
-    await worker.wait_for_output("bystander runs")
+    job = await tasks.neighbor.aenqueue()
+    await worker.wait_for_output("neighbor runs")
     await job.acancel()
     await worker.wait_for_job_log(IS_LATE, job.job_id)
 

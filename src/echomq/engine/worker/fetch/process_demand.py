@@ -73,7 +73,7 @@ class ProcessDemand:
         self._classify()
 
     def record_release(self, task: TaskDefinition) -> None:
-        """Record that a job has waited in vain for a process."""
+        """Record that a job has given up waiting for a process."""
         self.last_release = SYSTEM_CLOCK.monotonic(), task
         self.expect(task)
 

@@ -255,7 +255,7 @@ class RunQueue:
             self._schedule_check(checks)
 
     def _give_up(self, job: ActiveJob) -> None:
-        """Record that a job has waited in vain for a process."""
+        """Record that a job has given up waiting for a process."""
         assert job.request is not None
         self.demand.record_release(job.request.definition)
         if self._turns is not None:
