@@ -22,8 +22,8 @@ from echomq.engine.worker.stats import MemoryUse
 from echomq.features.task_processes import scaler
 from echomq.features.task_processes.child import attempt, kept_attempts, lifespans, process_main
 from echomq.features.task_processes.child.channel import WorkerChannel
-from echomq.features.task_processes.ipc import INTERRUPT_SIGNAL, SHARED_CRASH_DUMP
 from echomq.features.task_processes.child.loading import TaskCache
+from echomq.features.task_processes.ipc import INTERRUPT_SIGNAL, SHARED_CRASH_DUMP
 from echomq.features.task_processes.task_process import TaskProcess
 from tests.simulator.world.kernel import Thread, WaitQueue, current_thread
 from tests.simulator.world.network import EventLoop, Network

@@ -1,6 +1,6 @@
 """Reserves a task process from the end of its job until the job's outcome hooks have run there.
 
-This is the worker's side of `child/kept_attempts.py`. The process gets no other job meanwhile, because that job could block
+This is the worker's side of `kept_attempts.py`. The process gets no other job meanwhile, because that job could block
 or kill it. The hooks run in the worker process instead, with a copy of the result or the exception, if the task process
 dies before they start or the server does not answer the acknowledgement in time.
 """

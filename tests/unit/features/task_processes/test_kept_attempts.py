@@ -8,9 +8,9 @@ from echomq import Middleware
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.engine.worker.job import ActiveJob
-from echomq.features.task_processes.ipc import RunResult
 from echomq.features.task_processes.child.kept_attempts import KeptAttempts
 from echomq.features.task_processes.child.lifespans import ProcessLifespans
+from echomq.features.task_processes.ipc import RunResult
 from echomq.observability.opentelemetry import OpenTelemetryMiddleware
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token

@@ -31,6 +31,7 @@ from echomq.features.task_api.task import backend_of
 from echomq.features.task_processes.child.batches import choose_outcomes, start_batch
 from echomq.features.task_processes.child.channel import WorkerChannel
 from echomq.features.task_processes.child.context import IpcContextBackend
+from echomq.features.task_processes.child.loading import LoadedTask, TaskCache
 from echomq.features.task_processes.ipc import (
     SHARED_STOP_REASON,
     RunRequest,
@@ -38,7 +39,6 @@ from echomq.features.task_processes.ipc import (
     SharedFlag,
     read_shared,
 )
-from echomq.features.task_processes.child.loading import LoadedTask, TaskCache
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token

@@ -20,8 +20,8 @@ from echomq.features.output.writer import OutputChange
 from echomq.features.steps.attempt import StepBackend
 from echomq.features.steps.replay import JournalReply, Replay
 from echomq.features.steps.sync import request_journal
-from echomq.features.task_processes.ipc import SharedFlag, UpdateReply, UpdateRequest
 from echomq.features.task_processes.child.loading import AppParts
+from echomq.features.task_processes.ipc import SharedFlag, UpdateReply, UpdateRequest
 from echomq.features.workflows.handle import WorkflowBackend
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord

@@ -24,8 +24,8 @@ from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution.hooks import HookCall, await_hooks, call_hooks, hook_name
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.tracebacks import clear_locals
-from echomq.features.task_processes.ipc import HookRequest, RunResult
 from echomq.features.task_processes.child.lifespans import ProcessLifespans
+from echomq.features.task_processes.ipc import HookRequest, RunResult
 
 _Hook = Callable[..., Any]
 

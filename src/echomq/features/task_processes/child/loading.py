@@ -18,13 +18,13 @@ from echomq.engine.worker.log import finish_logging_setup
 from echomq.errors import InvalidTaskError
 from echomq.features.task_api.registry import MutableTaskRegistry
 from echomq.features.task_api.task import Task, backend_of
+from echomq.features.task_processes.child.kept_attempts import KeptAttempts
+from echomq.features.task_processes.child.lifespans import ProcessLifespans
 from echomq.features.task_processes.ipc import (
     TASK_PROCESS_HOOKS,
     LoadRequest,
     find_task,
 )
-from echomq.features.task_processes.child.kept_attempts import KeptAttempts
-from echomq.features.task_processes.child.lifespans import ProcessLifespans
 
 MAIN_MODULE_NAME: Final = "__mp_main__"
 """The name under which the worker's main script is imported, so that its `__main__` block does not run."""

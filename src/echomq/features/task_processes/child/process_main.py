@@ -37,6 +37,7 @@ from echomq.engine.worker.tracebacks import format_thread_stack
 from echomq.errors import InvalidResultError
 from echomq.features.task_processes.child.attempt import capture_error, run_attempt
 from echomq.features.task_processes.child.channel import WorkerChannel
+from echomq.features.task_processes.child.loading import ModuleLoader, TaskCache
 from echomq.features.task_processes.code_files import CodeCheck
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.features.task_processes.ipc import (
@@ -49,7 +50,6 @@ from echomq.features.task_processes.ipc import (
     SharedFlag,
     write_shared,
 )
-from echomq.features.task_processes.child.loading import ModuleLoader, TaskCache
 from echomq.features.task_processes.subprocesses import (
     SETUP_HOOK_VARIABLE,
     default_signals_in_forks,
