@@ -82,6 +82,7 @@ STEPS: Final = (
         ),
     ),
     Step("Set a shutdown timeout", names=("echomq worker --shutdown-timeout 20",)),
+    Step("Pass `--processes N` if async or thread tasks need several cores", names=("setswitchinterval",)),
 )
 
 
