@@ -38,7 +38,7 @@ from echomq.errors import (
 )
 from echomq.protocol import Claimed
 from tests.simulator.copies import Copies
-from tests.simulator.history import ChildEnqueue, ChildRun, History, Hook, Interrupt, Listed, Run, Step
+from tests.simulator.history import ChildEnqueue, ChildRun, Effect, History, Hook, Interrupt, Listed, Run, Step
 from tests.simulator.output import Emitter
 from tests.simulator.plan import (
     CHECKPOINTED,
@@ -285,6 +285,9 @@ class Behavior:
         for run in self._in_threads.pop(thread, []):
             run.end, run.outcome = self.kernel.now, "interrupted"
             run.interrupted_at = min(run.interrupted_at, run.end)
+            for effect in self.history.all(Effect):
+                if effect.serial == run.serial and effect.end > run.end:
+                    effect.interrupted_at = min(effect.interrupted_at, run.end)
         self._on_end()
 
     def _create_emitter(self, ctx: Context, run: Run) -> Emitter:

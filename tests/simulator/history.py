@@ -217,7 +217,8 @@ class Effect(Record, kw_only=True):
 
     Attributes:
         kind: "step" or "undo" for those functions of the step with this name, or "plain" for the call after it.
-        interrupted_at: When an exception was raised in it. A call whose process was killed has neither time.
+        interrupted_at: When an exception was raised in it, or its worker killed its task process. A call whose worker
+            was killed has neither time.
         backoff: How long its next call has to wait if it fails.
         argument: The result that an undo was given.
         branch: The concurrent branches that it is in, from the outermost.

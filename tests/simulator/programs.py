@@ -354,7 +354,8 @@ class Interpreter:
         try:
             yield effect
         except BaseException:
-            effect.interrupted_at = inf if self.kernel.is_closed else self.kernel.now
+            if not self.kernel.is_closed:
+                effect.interrupted_at = self.kernel.now
             raise
         effect.end = self.kernel.now
         if not effect.succeeds:

@@ -51,6 +51,8 @@ class Kernel:
         thread = Thread(self, process, function)
         thread.ident, thread.is_daemon = len(self.threads) + 1, is_daemon
         self.threads.append(thread)
+        if is_simulated():
+            current_thread().children.append(thread)
         thread.wake()
         return thread
 
@@ -80,6 +82,7 @@ class Thread(greenlet):  # type: ignore[misc]
         self.process = process
         self.ident = 0
         self.is_daemon = self.is_killed = False
+        self.children: list[Thread] = []
         self.after_wait: Callable[[], None] = lambda: None
         self.exited = WaitQueue()
         self._function = function
@@ -117,8 +120,10 @@ class Thread(greenlet):  # type: ignore[misc]
         self.kernel.call_at(self.kernel.now, self._resume, self._turn)
 
     def kill(self) -> None:
-        """Never resume this thread."""
+        """Never resume this thread, or any that it has started."""
         self.is_killed = True
+        for child in self.children:
+            child.kill()
 
     def _resume(self, turn: int) -> None:
         if turn != self._turn or self.is_killed or not self.process.is_alive:
