@@ -99,7 +99,7 @@ _REAL = {
     "django-busy": Scenario(
         "Ten Django jobs at once",
         "busy",
-        (Setup("echomq", "hold"), Setup("dramatiq", "hold"), Setup("celery", "hold", "-c 10"), _threads("hold")),
+        (Setup("echomq", "hold"), Setup("celery", "hold", "-c 10"), _threads("hold")),
         has_database=True,
         rounds=1,
     ),
