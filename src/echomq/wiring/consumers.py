@@ -18,10 +18,10 @@ from msgspec import Struct, field, structs
 
 from echomq._utils.text import pluralize
 from echomq.app import EchoMQ, state_of
-from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.consumer import QueueConsumer, SharedServices
 from echomq.engine.worker.consumer_set import ConsumedQueue
-from echomq.engine.worker.execution.features import WorkerResources
+from echomq.engine.worker.execution.features import WorkerResources, needs_task_process
 from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
 from echomq.engine.worker.job import ActiveJobSet
 from echomq.engine.worker.job_table import JobTable
@@ -175,10 +175,7 @@ def warn_about_caps(
     in_processes = [
         queue
         for queue in queues
-        if any(
-            task.kind is TaskKind.PROCESS or (task.is_exclusive and queue in pooled_queues)
-            for task in _expected_tasks(app, queue)
-        )
+        if any(needs_task_process(task, is_pooled=queue in pooled_queues) for task in _expected_tasks(app, queue))
     ]
     for users, size, resource, flag in (
         (queues, options.concurrency, "slot", "--concurrency"),

@@ -32,6 +32,7 @@ from echomq.app import EchoMQ
 from echomq.engine.session.results import diagnostics
 from echomq.engine.session.results.diagnostics import ResultWait
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.worker.execution.features import needs_task_process
 from echomq.engine.worker.execution.thread_turns import ThreadTurns
 from echomq.engine.worker.fetch.process_demand import ProcessDemand
 from echomq.engine.worker.fetch.slots import SharedCaps
@@ -151,6 +152,7 @@ class DeadlockDetector:
         # Assume the worst first. If nothing is exhausted even so, the requests below are unnecessary.
         if self._exhausted_resource(job, wait, needs_process=True) is None:
             return
+        # Read the awaited job again, because `_check_processes` may just have helped it to start.
         needs_process = is_behind_pool or self._needs_process(self._task_of(await self._read_job(queue, job_id)), queue)
         if not (is_behind_pool or job in self._without_turn) and not await self._is_unstarted(queue, job_id):
             return
@@ -330,15 +332,14 @@ class DeadlockDetector:
     def _needs_process(self, task: TaskDefinition | None, queue: str) -> bool:
         if task is None or self._pool is None:
             return False
-        is_pooled = task.is_exclusive and queue in self._pooled_queues and self._pool.can_run_exclusive
-        return task.kind is TaskKind.PROCESS or (is_pooled and task.name not in self._pool.missing_tasks)
+        return needs_task_process(task, self._pool, is_pooled=queue in self._pooled_queues)
 
     async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
         jobs, job_sets = self._queues[queue]
         claimed = (job for active in job_sets for job in active.snapshot())
         if any(job.job_id == job_id and not job.has_started for job in claimed):
             return True
-        try:
+        try:  # Ask the sets, because the state in a row can disagree with them.
             return await jobs.get_state(job_id) is StoredState.PENDING
         except diagnostics.LOOKUP_ERRORS:
             return False

@@ -43,7 +43,6 @@ from echomq._utils.validation import check_flag, check_number, check_type
 from echomq.app import EchoMQ, state_of
 from echomq.engine.session.connections import IS_IN_WORKER
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
-from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.lifespans import DeclaredLifespan, Lifespan, LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import RetryDefaults
@@ -52,7 +51,7 @@ from echomq.engine.worker.cancellation import CancellationListener
 from echomq.engine.worker.consumer import SharedServices
 from echomq.engine.worker.consumer_set import ConsumerSet
 from echomq.engine.worker.execution.dependencies import enter_lifespans
-from echomq.engine.worker.execution.features import WorkerResources
+from echomq.engine.worker.execution.features import WorkerResources, needs_task_process
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.engine.worker.execution.isolation import Isolation
@@ -605,16 +604,15 @@ class Worker:
         defaults = RetryDefaults(options.max_attempts, options.backoff)
         tasks = [task.definition for task in self._app.registry if task.definition.queue in weights]
         tasks = [task for task in tasks if task.name not in self._state.registry.possibly_unused]
-        required = [LoadRequest.for_task(task, defaults, middleware) for task in tasks if task.kind is TaskKind.PROCESS]
-        optional = [
+        loads = [
             LoadRequest.for_task(task, defaults, middleware, resources.lifespan_resources.shared_setup_s)
-            for task in tasks
-            if task.is_exclusive and task.queue in resources.pooled_queues
+            for task in sorted(tasks, key=lambda task: task.is_exclusive)  # Tasks that have no fallback come first.
+            if needs_task_process(task, is_pooled=task.queue in resources.pooled_queues)
         ]
         self._starting_pool = self._pool
         try:
-            if required or optional:
-                await self._pool.start([*required, *optional], expected_bytes=self._task_process_bytes)
+            if loads:
+                await self._pool.start(loads, expected_bytes=self._task_process_bytes)
             elif options.max_jobs_per_child:
                 LOG.warning("--max-jobs-per-child has no effect, because no task runs in a task process")
         finally:

@@ -7,16 +7,17 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-_MIB: Final = 2**20
-MAX_PROCESS_BYTES: Final = 512 * _MIB
+from echomq.features.task_processes.machine import MIB
+
+MAX_PROCESS_BYTES: Final = 512 * MIB
 """A larger process is not copied. It probably holds a model, possibly on a GPU, whose free memory is unknown."""
 GROWTH_FACTOR: Final = 2
 """One step adds at most this many processes for each existing one, so that a short burst starts few."""
 LONG_JOB_S: Final = 1.0
 """A waiting job gets a share of a CPU instead of waiting for jobs that have all run for this long."""
 MAX_IDLE_S: Final = 180.0
-_MIN_RESERVE_BYTES: Final = 64 * _MIB
-_MAX_RESERVE_BYTES: Final = 256 * _MIB
+_MIN_RESERVE_BYTES: Final = 64 * MIB
+_MAX_RESERVE_BYTES: Final = 256 * MIB
 _FILES_PER_PROCESS: Final = 4
 """The descriptors that the worker process keeps open for each task process."""
 

@@ -48,7 +48,7 @@ from echomq.app import EchoMQ, state_of
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.engine.session.connections import mark_worker_process
-from echomq.engine.tasks.definition import TaskKind
+from echomq.engine.worker.execution.features import needs_task_process
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.isolation import Isolation, SupervisedCommand, join_command
 from echomq.engine.worker.execution.programs import PROGRAMS
@@ -349,8 +349,7 @@ class _WorkerProcess:
 
     def _needs_task_processes(self) -> bool:
         tasks = [task.definition for task in self._app.registry if task.definition.queue in self._queues]
-        has_pool = self._config.processes is None
-        return any(task.kind is TaskKind.PROCESS or (task.is_exclusive and has_pool) for task in tasks)
+        return any(needs_task_process(task, is_pooled=self._config.processes is None) for task in tasks)
 
     def run(self) -> WorkerExitCode:
         self._timer.limit_worker_shutdown(self._worker, self._config)

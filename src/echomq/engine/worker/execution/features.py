@@ -16,6 +16,7 @@ from msgspec import Struct, field
 from echomq._utils.clock import RandomSource
 from echomq.engine.session.server_clock import ServerClock
 from echomq.engine.tasks.context import ContextBackend
+from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.execution.invoke import Invoker, Resolver
@@ -59,6 +60,19 @@ class TaskProcesses(Protocol):
 
     def announce_shutdown(self, *, is_requested: bool = False) -> None:
         """Tell the task processes of the shutdown. If the shutdown was requested, set their `Context.stopping`."""
+
+
+def needs_task_process(task: TaskDefinition, pool: TaskProcesses | None = None, *, is_pooled: bool) -> bool:
+    """Return whether the jobs of a task run in task processes, and not in the worker process.
+
+    Args:
+        task: The task.
+        pool: The pool, once it has started. A task that names no executor needs no process if the pool cannot run it.
+        is_pooled: Whether the jobs are in one of the `WorkerResources.pooled_queues`.
+    """
+    if not task.is_exclusive:
+        return task.kind is TaskKind.PROCESS
+    return is_pooled and (pool is None or (pool.can_run_exclusive and task.name not in pool.missing_tasks))
 
 
 class ProcessEvents(Struct, frozen=True):

@@ -46,7 +46,7 @@ from echomq.engine.worker.attempt.outcome import (
     describe_timeout,
 )
 from echomq.engine.worker.execution.actions import ActionChooser
-from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
+from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources, needs_task_process
 from echomq.engine.worker.execution.hooks import CallbackRunner
 from echomq.engine.worker.execution.invoke import Invoker
 from echomq.engine.worker.job import ActiveJob, EarlierAttempts, QueueResources
@@ -115,6 +115,7 @@ class JobPreparer:
         self._resolver = resources.resolver
         self._queue = queue
         self._features = features
+        self._pool = None if features.processes is None else features.processes.pool
         self._is_pooled = queue.keys.queue in resources.pooled_queues
         self._fetch = queue.fetch
         self._keyring = queue.keyring
@@ -209,11 +210,7 @@ class JobPreparer:
 
     def uses_task_process(self, task: TaskDefinition) -> bool:
         """Return whether a job of `task` that starts now runs in a task process, and not in the worker process."""
-        if (processes := self._features.processes) is None:
-            return False
-        if not task.is_exclusive:
-            return task.kind is TaskKind.PROCESS
-        return self._is_pooled and processes.pool.can_run_exclusive and task.name not in processes.pool.missing_tasks
+        return self._pool is not None and needs_task_process(task, self._pool, is_pooled=self._is_pooled)
 
     def _set_deadline(self, job: ActiveJob, remaining_ms: int, info: AttemptInfo | None) -> None:
         """Set the time by which the job must start, and raise `EndAttempt` if that time has passed.
