@@ -32,7 +32,7 @@ from echomq.serialization.hints import (
 from echomq.serialization.roundtrip import field_names
 from echomq.serialization.secrets import NOT_A_PARAMETER, has_secret
 from echomq.serialization.tags import UNCHECKED_TAG, RegisteredType, TypeRegistry, has_structure, tagged
-from echomq.serialization.values import ValueCodec
+from echomq.serialization.values import ValueCodec, decode_stored_value
 
 # The bytes before the value in `{"$echomq":"unchecked","value":...}` and `{"$echomq":"error","value":...}`.
 _UNCHECKED_PREFIX: Final = msgspec.json.encode(tagged(UNCHECKED_TAG, 0)).removesuffix(b"0}")
@@ -207,6 +207,18 @@ def encode_unchecked(value: object, types: TypeRegistry) -> bytes:
     except InvalidValueError as error:
         expected = "serializable, such as a number, a dict or a dataclass"
         raise InvalidOptionError("value", type(value).__name__, expected, hint=error.describe()) from error
+
+
+def decode_unchecked(data: bytes, types: TypeRegistry) -> Any:
+    """Deserialize what `encode_unchecked` returns. A type that is not registered keeps its tags.
+
+    Raises:
+        ValueError: The data is not valid JSON. This can also be a `MsgspecError` or a `RecursionError`.
+    """
+    try:
+        return codec_for(Any, types).decode(data)
+    except InvalidValueError:
+        return decode_stored_value(data, "json")
 
 
 def signal_from_json(text: str) -> bytes:

@@ -19,7 +19,9 @@ from echomq.app import EchoMQ
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.context import Context, Signal, StepRunner
 from echomq.engine.tasks.lifespans import LifespanResources
+from echomq.engine.tasks.progress import ProgressReports
 from echomq.engine.tasks.retry import Fail, Retry
+from echomq.engine.tasks.status import decode_progress_data
 from echomq.errors import InvalidOptionError, StepFailedError
 from echomq.features.output.chunks import cut_log_line, decode_chunk_value, encode_chunk_value
 from echomq.features.steps.iteration import check_iterable
@@ -62,9 +64,10 @@ class FakeJob:
         stopping: The value of `Context.stopping`.
         resources: The objects that `Context.get` can return.
         progress_updates: The `(fraction, message)` pairs that the task reported.
+        progress_data: The data of each report that had any, as a reader would get it.
         logs: The lines that the task logged.
         output: The `(type, value)` pairs that the task emitted, with each value as a reader would get it.
-        app: The application. Only needed if the task emits values of the types that the application has registered.
+        app: The application. Only needed if the task emits or reports values of types that it has registered.
         steps: The results of durable steps by name. A step that is listed here is not run, and others are added.
             List the result of each `Context.wait_for`. If a listed result is an exception, the step raises it.
         undos: The outstanding undos by the names of their steps, each with its argument bound. Call one to test it.
@@ -90,6 +93,7 @@ class FakeJob:
     stopping: bool = False
     resources: tuple[object, ...] = ()
     progress_updates: list[tuple[float | None, str | None]] = field(default_factory=list)
+    progress_data: list[object] = field(default_factory=list)
     logs: list[str] = field(default_factory=list)
     output: list[tuple[str, object]] = field(default_factory=list)
     app: EchoMQ | None = field(default=None, repr=False, compare=False)
@@ -107,6 +111,14 @@ class FakeJob:
         repr=False,
         compare=False,
     )
+    _reports: ProgressReports | None = field(default=None, init=False, repr=False, compare=False)
+
+    @property
+    def reports(self) -> ProgressReports:
+        """Encodes the task's progress reports. Read by the context. Internal."""
+        if self._reports is None:
+            self._reports = ProgressReports(_types_of(self))
+        return self._reports
 
     @property
     def token(self) -> int:
@@ -129,6 +141,10 @@ class FakeJob:
 
     def observe_shutdown(self) -> None:
         """Do nothing, because a fake job has no outcome. Called by the context. Internal."""
+
+
+def _types_of(job: FakeJob) -> TypeRegistry:
+    return TypeRegistry() if job.app is None else job.app.registry.types
 
 
 class _RecordingBackend:
@@ -164,12 +180,14 @@ class _RecordingBackend:
     def update(self, job: FakeJob, data: bytes) -> None:
         progress = msgspec.json.decode(data)
         job.progress_updates.append((progress.get("fraction"), progress.get("message")))
+        if "value" in progress:
+            job.progress_data.append(decode_progress_data(data, _types_of(job)))
 
     async def aemit(self, job: FakeJob, type_name: str, value: object) -> None:
         self.emit(job, type_name, value)
 
     def emit(self, job: FakeJob, type_name: str, value: object) -> None:
-        types = TypeRegistry() if job.app is None else job.app.registry.types
+        types = _types_of(job)
         if type_name == LOG:
             job.logs.append(cut_log_line(value))
         else:

@@ -121,7 +121,9 @@ class AsyncClients:
         self._workflow_row = cache(
             lambda queue: define_reference("workflow", queue=queue, version=1, types=settings.registry.types)
         )
-        self._status_reader = AsyncStatusReader(runner, self._count_workers, sessions.describe_server)
+        self._status_reader = AsyncStatusReader(
+            runner, self._count_workers, sessions.describe_server, settings.registry.types
+        )
         self._writer = AsyncJobWriter(runner, minter, publish)
         self.create_firer = partial(
             AsyncScheduleFirer, runner=runner, minter=minter, publishes_events=settings.publishes_events

@@ -122,7 +122,9 @@ class SyncClients:
         self._workflow_row = cache(
             lambda queue: define_reference("workflow", queue=queue, version=1, types=settings.registry.types)
         )
-        self._status_reader = SyncStatusReader(runner, self._count_workers, sessions.describe_server)
+        self._status_reader = SyncStatusReader(
+            runner, self._count_workers, sessions.describe_server, settings.registry.types
+        )
         self._writer = SyncJobWriter(runner, minter, publish)
         self.create_firer = partial(
             SyncScheduleFirer, runner=runner, minter=minter, publishes_events=settings.publishes_events

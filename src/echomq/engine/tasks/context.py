@@ -10,13 +10,12 @@ context manager that a worker enters at startup, to provide an object such as a 
 """
 
 import inspect
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime
-from functools import lru_cache, partial
+from functools import partial
 from types import UnionType
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID, uuid5
@@ -28,6 +27,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shielded_iterator
 from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.engine.tasks.lifespans import LifespanResources
+from echomq.engine.tasks.progress import ProgressReports, to_text
 from echomq.engine.tasks.retry import Backoff, Fail, RetryPolicy
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
@@ -207,6 +207,11 @@ class ContextJob(Protocol):
     @property
     def checkpoint(self) -> object:
         """The latest checkpoint, decoded."""
+        ...
+
+    @property
+    def reports(self) -> ProgressReports:
+        """Encodes the progress reports of this attempt."""
         ...
 
     def observe_abort(self) -> str | None:
@@ -423,20 +428,27 @@ class Context:
         return cast("T", self._backend.lifespan_resources.get(resource_type, self.queue))
 
     @blocking
-    def progress(self, fraction: float | None = None, message: str | None = None) -> None:
-        """Store the job's progress and publish it to subscribers.
+    def progress(self, fraction: float | None = None, message: object = None, data: object = None) -> None:
+        """Replace the job's progress report, and publish it to subscribers.
 
-        If the server is unreachable or out of memory, the report is dropped.
+        The last report is kept after the job has ended. If the server is unreachable or out of memory, the report is
+        dropped.
 
         Args:
             fraction: The completed share of the work, which is clamped to the range from 0 to 1. NaN is left out.
-            message: A status message, which is cut to about 4 KiB.
-        """
-        self._backend.update(self._job, encode_progress(fraction, message))
+            message: A status message, which is cut so that the report fits in 4 KiB. A collection, a dataclass or a
+                model in this place is taken as `data`.
+            data: Anything that `emit` takes, up to 4,000 bytes.
 
-    async def aprogress(self, fraction: float | None = None, message: str | None = None) -> None:
+        Raises:
+            InvalidOptionError: The data cannot be serialized, or is given twice.
+            PayloadTooLargeError: The data is too large.
+        """
+        self._backend.update(self._job, self._job.reports.report(fraction, message, data))
+
+    async def aprogress(self, fraction: float | None = None, message: object = None, data: object = None) -> None:
         """Asynchronous version of `progress`."""
-        await self._backend.aupdate(self._job, encode_progress(fraction, message))
+        await self._backend.aupdate(self._job, self._job.reports.report(fraction, message, data))
 
     @blocking
     def emit(self, value: object, *, type: str = "message") -> None:  # noqa: A002 - as in `Chunk`
@@ -469,11 +481,11 @@ class Context:
 
         The line is cut to 64 KiB.
         """
-        self._backend.emit(self._job, LOG, _to_text(line))
+        self._backend.emit(self._job, LOG, to_text(line))
 
     async def alog(self, line: str) -> None:
         """Asynchronous version of `log`."""
-        await self._backend.aemit(self._job, LOG, _to_text(line))
+        await self._backend.aemit(self._job, LOG, to_text(line))
 
     @blocking
     def checkpoint(self, value: object) -> None:
@@ -750,31 +762,6 @@ def Depends(provider: Callable[..., object]) -> Any:  # noqa: N802 - the name th
     return Dependency(provider)
 
 
-def encode_progress(fraction: float | None, message: str | None) -> bytes:
-    """Encode a progress report as a JSON object, omitting fields that are None. Never raises."""
-    fields: dict[str, object] = {}
-    if fraction is not None and (clamped := _clamp_fraction(fraction)) is not None:
-        fields["fraction"] = clamped
-    if message is not None:
-        fields["message"] = _to_text(message)
-    return msgspec.json.encode(fields)
-
-
-def _clamp_fraction(value: Any) -> float | None:
-    try:
-        number = value if type(value) in (float, int) else float(value.__float__())  # Unlike `float`, parses no text.
-    except Exception:
-        _warn_of_fraction(type(value).__name__)
-        return None
-    return None if number != number else min(max(number, 0), 1)  # `isnan` would fail for a huge integer.
-
-
-@lru_cache(maxsize=16)  # Warns once for each type.
-def _warn_of_fraction(type_name: str) -> None:
-    message = "Ignoring the `fraction` of `ctx.progress`, because %s is not a number. Pass text as `message=`"
-    logging.getLogger("echomq.tasks").warning(message, type_name)
-
-
 def _bind(function: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Callable[[], Any]:
     # The task has probably called the function itself. Fail without a retry, which would repeat that call's effects.
     if not callable(function):
@@ -813,13 +800,6 @@ def _signal_names(step: str, signals: Sequence[str]) -> tuple[str, ...]:
     if len(names) > _MAX_AWAITED_SIGNALS:
         raise InvalidOptionError("the number of signals", len(names), f"at most {_MAX_AWAITED_SIGNALS}")
     return tuple(map(check_signal_name, names))
-
-
-def _to_text(value: object) -> str:
-    try:
-        return str(value).encode("utf-8", "replace").decode()
-    except Exception:
-        return f"<{type(value).__name__}>"
 
 
 def _encode_checkpoint(value: object) -> bytes:

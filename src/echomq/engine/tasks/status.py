@@ -11,7 +11,7 @@ a function that reverses a finished step. A worker *defers* a job that it cannot
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -25,6 +25,8 @@ from echomq.protocol.gates.records import Blocker
 from echomq.protocol.ids import JobId
 from echomq.protocol.steps.records import Journal, Suspension
 from echomq.protocol.workflows.records import NodeState, WorkflowInfo, WorkflowState
+from echomq.serialization.durable import decode_unchecked
+from echomq.serialization.tags import TypeRegistry
 
 TEST_SERVER: Final = "the test server"
 """The value of `JobStatus.server` while the application is under test."""
@@ -97,7 +99,8 @@ class JobStatus:
         awaits_batch: Whether that batch has yet to start. Only the inspector sets this.
         workflow: The summary of the workflow, if the id is that of a workflow rather than a job.
         server: The server address, for display.
-        progress: The last progress report, undecoded. See `fraction` and `message`.
+        progress: The last progress report, undecoded. See `fraction`, `message` and `data`.
+        data: The data of the last progress report.
         error: The error of the last failed attempt.
         cancel_reason: Set, possibly to an empty string, if the job has been asked to stop and has not ended yet.
         unknown_task_count: How many times in a row a worker deferred the job for an unknown task or argument.
@@ -154,6 +157,7 @@ class JobStatus:
     workflow: WorkflowInfo | None = None
     server: str | None = None
     progress: bytes | None = None
+    data: Any = field(default=None, repr=False, compare=False)
     error: str | None = None
     cancel_reason: str | None = None
     unknown_task_count: int = 0
@@ -220,9 +224,15 @@ class JobChanged:
 
 @dataclass(frozen=True, slots=True)
 class JobProgressed:
-    """The task reported progress. `progress` is the undecoded report, normally a JSON object."""
+    """The task reported progress.
+
+    Attributes:
+        progress: The undecoded report, normally a JSON object.
+        data: The report's data, or what a generator task yielded if that was neither a fraction nor a message.
+    """
 
     progress: str
+    data: Any = field(default=None, repr=False, compare=False)
 
     @property
     def fraction(self) -> float | None:
@@ -236,7 +246,7 @@ class JobProgressed:
 
     @property
     def value(self) -> object:
-        """The JSON value that a generator task yielded, if it was neither a fraction nor a message."""
+        """The same as `data`, but as plain JSON in which types such as `datetime` have not been restored."""
         return parse_progress(self.progress).value
 
 
@@ -268,6 +278,16 @@ def parse_progress(report: str | bytes | None) -> Progress:
         message if isinstance(message, str) else None,
         fields.get("value"),
     )
+
+
+def decode_progress_data(report: str | bytes | None, types: TypeRegistry) -> Any:
+    """Return the data of a progress report with its types restored, or None if the report has no data."""
+    if (value := parse_progress(report).value) is None:
+        return None
+    try:
+        return decode_unchecked(msgspec.json.encode(value), types)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return value
 
 
 def _describe_workflow(info: WorkflowInfo) -> WaitReason:

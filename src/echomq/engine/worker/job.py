@@ -33,6 +33,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import Interrupt
 from echomq._utils.redaction import NO_SECRETS, Redactor, SecretValues
 from echomq.engine.tasks import context
+from echomq.engine.tasks.progress import ProgressReports
 from echomq.engine.tasks.retry import DeadLetter, find_control_flow
 from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.attempt.outcome import (
@@ -61,6 +62,7 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE, MAX_PAYLOAD_BYTES
 from echomq.serialization.encryption import NO_KEYS, Keyring
 from echomq.serialization.envelope import decode_envelope
 from echomq.serialization.secrets import list_secret_parts, read_inputs, read_secrets
+from echomq.serialization.tags import TypeRegistry
 
 if TYPE_CHECKING:  # The supervisor imports this module, but runs no jobs.
     from echomq.engine.session.runner_aio import AsyncCallRunner
@@ -337,6 +339,7 @@ class ActiveJob(AttemptState):
     sentry_scopes: Any = None
     """Belongs to `sentry.py`. None unless the application uses Sentry."""
     _state: dict[str, Any] | None = None
+    _reports: ProgressReports | None = None
     _secrets: SecretValues | None = None
     _secret_parts: list[object] | None = None
     _redactor: Redactor | None = None
@@ -401,6 +404,14 @@ class ActiveJob(AttemptState):
         if self._state is None:
             self._state = {}
         return self._state
+
+    @property
+    def reports(self) -> ProgressReports:
+        """Encodes the progress reports of this attempt, created on first use."""
+        if self._reports is None:
+            types = TypeRegistry() if self.request is None else self.request.definition.schema.types
+            self._reports = ProgressReports(types)
+        return self._reports
 
     @property
     def secrets(self) -> SecretValues:

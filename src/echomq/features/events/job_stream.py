@@ -20,7 +20,7 @@ from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.session import Session, SessionManager
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.states import JobState
-from echomq.engine.tasks.status import JobChanged, JobEvent, JobProgressed, JobStatus
+from echomq.engine.tasks.status import JobChanged, JobEvent, JobProgressed, JobStatus, decode_progress_data
 from echomq.errors import EchoMQError
 from echomq.features.events.subscription import Subscription
 from echomq.protocol import Failed, Finished, Gone
@@ -120,6 +120,7 @@ class _EventBuffer:
         self._queue = queue
         self._job_id = handle.job_id
         self._keyring = handle.definition.get_keyring()
+        self._types = handle.definition.schema.types
         self._events: deque[JobEvent] = deque()
         self._dropped = 0
 
@@ -134,7 +135,8 @@ class _EventBuffer:
         if event.job_id != self._job_id:
             return
         if event.type == EventType.PROGRESS and "progress" in event.fields:
-            self._append(JobProgressed(event.fields["progress"]))
+            report = event.fields["progress"]
+            self._append(JobProgressed(report, decode_progress_data(report, self._types)))
 
     def drain(self) -> list[JobEvent]:
         """Return and clear the buffered events."""

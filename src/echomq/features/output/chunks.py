@@ -9,11 +9,10 @@ from msgspec import MsgspecError
 
 from echomq.errors import DecodeError, PayloadTooLargeError
 from echomq.protocol.output.records import MAX_CHUNK_BYTES
-from echomq.serialization.codecs import InvalidValueError, cut_to_json_size
-from echomq.serialization.durable import codec_for, encode_unchecked
+from echomq.serialization.codecs import cut_to_json_size
+from echomq.serialization.durable import decode_unchecked, encode_unchecked
 from echomq.serialization.encryption import check_decrypted
 from echomq.serialization.tags import TypeRegistry
-from echomq.serialization.values import decode_stored_value
 
 
 def encode_chunk_value(value: object, types: TypeRegistry) -> bytes:
@@ -32,9 +31,6 @@ def decode_chunk_value(data: bytes, types: TypeRegistry) -> Any:
     """Deserialize the value of a chunk, or raise `DecodeError`. A type that is not registered keeps its tags."""
     check_decrypted(None, data, "output")
     try:
-        return codec_for(Any, types).decode(data)
-    except InvalidValueError:
-        try:
-            return decode_stored_value(data, "json")
-        except (ValueError, MsgspecError, RecursionError):
-            raise DecodeError(None, "it is not valid JSON", kind="output") from None
+        return decode_unchecked(data, types)
+    except (ValueError, MsgspecError, RecursionError):
+        raise DecodeError(None, "it is not valid JSON", kind="output") from None

@@ -20,10 +20,11 @@ from echomq._utils.event_loop import run_coroutine, run_in_thread
 from echomq._utils.interrupts import interruptible
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
 from echomq._utils.validation import to_plain_number
-from echomq.engine.tasks.context import Context, ContextBackend, Dependency, encode_progress
+from echomq.engine.tasks.context import Context, ContextBackend, Dependency
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.engine.tasks.progress import encode_progress
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
 from echomq.engine.worker.execution.ambient import find_flask_app, new_flask_context
 from echomq.engine.worker.execution.callbacks import TaskCallbacks
@@ -379,7 +380,7 @@ def _encode_yielded(task_name: str, value: object) -> bytes:
     if isinstance(value, str):
         return encode_progress(None, value)
     try:
-        return b'{"value":' + encode("json", value) + b"}"
+        return encode_progress(None, None, encode("json", value))
     except Exception as error:
         problem = f"{task_name} yielded {type(value).__name__}, which cannot be encoded: {describe_codec_error(error)}"
         return encode_progress(None, problem)

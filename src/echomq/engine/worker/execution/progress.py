@@ -14,13 +14,14 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
+from echomq._utils.redaction import REDACTED
+from echomq.engine.tasks.progress import MAX_DATA_BYTES
 from echomq.engine.worker.job import ActiveBatch, ActiveJob, QueueResources
 from echomq.engine.worker.log import hide_for_storage, log_job_event
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError
 from echomq.protocol import Gone, Stale
 from echomq.protocol.attempt.calls import update_progress
-from echomq.protocol.sizes import check_size
 from echomq.protocol.validation import MAX_PROGRESS_BYTES
 from echomq.serialization.codecs import cut_to_json_size
 
@@ -32,7 +33,6 @@ class ProgressSender:
 
     def __init__(self, queue: QueueResources, stats: WorkerStats) -> None:
         self._queue = queue
-        self._max_bytes = min(MAX_PROGRESS_BYTES, queue.max_payload_bytes)
         self._stats = stats
         self._lock = threading.Lock()
         self._log_throttle = LogThrottle(initial=10, maximum=60)
@@ -40,22 +40,20 @@ class ProgressSender:
 
     def update(self, job: ActiveJob, data: bytes) -> None:
         """Send progress for a job, or for each job of a batch. A rejected fencing token marks a job as lost."""
-        data = fit_progress(job, data, self._max_bytes)
+        data = fit_progress(job, data)
         for member in job.members:
             if not self._is_backing_off():
                 with self._drop_on_error(member):
-                    check_size("progress", data, self._max_bytes)
                     _check_lease(member, self._queue.run_sync(update_progress, member.job_id, data, token=member.token))
 
     async def aupdate(self, job: ActiveJob, data: bytes) -> None:
         """Asynchronous version of `update`."""
-        data = fit_progress(job, data, self._max_bytes)
+        data = fit_progress(job, data)
         await asyncio.gather(*(self._aupdate_one(member, data) for member in job.members))
 
     async def _aupdate_one(self, job: ActiveJob, data: bytes) -> None:
         if not self._is_backing_off():
             with self._drop_on_error(job):
-                check_size("progress", data, self._max_bytes)
                 _check_lease(job, await self._queue.run(update_progress, job.job_id, data, token=job.token))
 
     def _is_backing_off(self) -> bool:
@@ -91,17 +89,21 @@ class ProgressSender:
             log_job_event(logging.WARNING, "update_dropped", job, message, self._stats.dropped_updates, error)
 
 
-def fit_progress(job: ActiveJob, data: bytes, max_bytes: int = MAX_PROGRESS_BYTES) -> bytes:
+def fit_progress(job: ActiveJob, data: bytes) -> bytes:
     """Hide the secrets in a report that the server must not get, and cut its message."""
-    if len(data) <= max_bytes and not (job.secrets or job.batch_size > 1 or type(job) is ActiveBatch):
+    is_batch = job.batch_size > 1 or type(job) is ActiveBatch
+    if len(data) <= MAX_PROGRESS_BYTES and not (job.secrets or is_batch):
         return data
     report = msgspec.json.decode(data)
-    if "value" in report:
-        report["value"] = job.secrets.hide(report["value"])
+    if (value := report.get("value")) is not None:
+        # `hide_for_storage` explains why a batch hides more.
+        hidden = job.redactor.hide(value, uses_hook=False) if is_batch else job.secrets.hide(value)
+        if hidden != value:  # The placeholders can be longer than the secrets.
+            report["value"] = hidden if len(msgspec.json.encode(hidden)) <= MAX_DATA_BYTES else REDACTED
     if "message" in report:
         # Hide first, because a secret that has been cut in two would not be found.
         message = hide_for_storage(job, report["message"])
-        room = max_bytes - len(msgspec.json.encode(report | {"message": ""})) + len('""')
+        room = MAX_PROGRESS_BYTES - len(msgspec.json.encode(report | {"message": ""})) + len('""')
         report["message"] = cut_to_json_size(message, room)
     return msgspec.json.encode(report)
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.tasks.states import JobState
-from echomq.engine.tasks.status import JobStatus
+from echomq.engine.tasks.status import JobStatus, decode_progress_data
 from echomq.features.admin.inspection.status import add_limits, add_position, status_from_row
 from echomq.features.history.lookup_aio import find_completed, find_job
 from echomq.features.queue_clients.base_aio import pin, router_of
@@ -29,6 +29,7 @@ from echomq.protocol.states import SetName, StoredState
 from echomq.protocol.waits import WaitKind
 from echomq.protocol.workflows.calls import get_workflow
 from echomq.serialization.envelope import check_task
+from echomq.serialization.tags import TypeRegistry
 
 
 class AsyncStatusReader:
@@ -39,10 +40,12 @@ class AsyncStatusReader:
         runner: AsyncCallRunner,
         count_workers: Callable[[QueueKeys], Awaitable[int | None]],
         describe_server: Callable[[], str],
+        types: TypeRegistry,
     ) -> None:
         self._runner = runner
         self._count_workers = count_workers
         self._describe_server = describe_server
+        self._types = types
 
     async def status(self, searched: AsyncJobs, job_id: JobId, *, names: Sequence[str] = ()) -> JobStatus:
         """Return the status of a job in a queue.
@@ -50,6 +53,10 @@ class AsyncStatusReader:
         Raises:
             ValidationError: The job is for a task that is not in `names`. Undetectable once it has completed.
         """
+        status = await self._read(searched, job_id, names)
+        return replace(status, data=decode_progress_data(status.progress, self._types)) if status.progress else status
+
+    async def _read(self, searched: AsyncJobs, job_id: JobId, names: Sequence[str]) -> JobStatus:
         # Find the shard (the part of the queue) that has the job, and send the following queries only there.
         jobs = pin(searched, [await router_of(searched).locate_job(job_id)])
         state = await jobs.get_state(job_id)

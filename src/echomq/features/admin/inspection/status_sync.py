@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.tasks.states import JobState
-from echomq.engine.tasks.status import JobStatus
+from echomq.engine.tasks.status import JobStatus, decode_progress_data
 from echomq.features.admin.inspection.status import add_limits, add_position, status_from_row
 from echomq.features.history.lookup_sync import find_completed, find_job
 from echomq.features.queue_clients.base_sync import pin, router_of
@@ -30,6 +30,7 @@ from echomq.protocol.states import SetName, StoredState
 from echomq.protocol.waits import WaitKind
 from echomq.protocol.workflows.calls import get_workflow
 from echomq.serialization.envelope import check_task
+from echomq.serialization.tags import TypeRegistry
 
 
 class SyncStatusReader:
@@ -40,10 +41,12 @@ class SyncStatusReader:
         runner: SyncCallRunner,
         count_workers: Callable[[QueueKeys], int | None],
         describe_server: Callable[[], str],
+        types: TypeRegistry,
     ) -> None:
         self._runner = runner
         self._count_workers = count_workers
         self._describe_server = describe_server
+        self._types = types
 
     def status(self, searched: Jobs, job_id: JobId, *, names: Sequence[str] = ()) -> JobStatus:
         """Return the status of a job in a queue.
@@ -51,6 +54,10 @@ class SyncStatusReader:
         Raises:
             ValidationError: The job is for a task that is not in `names`. Undetectable once it has completed.
         """
+        status = self._read(searched, job_id, names)
+        return replace(status, data=decode_progress_data(status.progress, self._types)) if status.progress else status
+
+    def _read(self, searched: Jobs, job_id: JobId, names: Sequence[str]) -> JobStatus:
         # Find the shard (the part of the queue) that has the job, and send the following queries only there.
         jobs = pin(searched, [router_of(searched).locate_job(job_id)])
         state = jobs.get_state(job_id)

@@ -1,0 +1,110 @@
+"""Encodes the progress that a task reports. No I/O.
+
+A report is a JSON object with the optional fields `fraction`, `message` and `value`, which holds the report's data.
+"""
+
+import logging
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+
+from echomq.errors import InvalidOptionError, PayloadTooLargeError
+from echomq.serialization.roundtrip import field_names
+from echomq.serialization.tags import TypeRegistry
+
+MAX_DATA_BYTES: Final = 4_000
+"""Leaves room in `MAX_PROGRESS_BYTES` for any fraction, and for a message that has been cut."""
+
+
+class ProgressReports:
+    """Encodes the reports of one attempt, and combines the task's own reports with the fraction of `ctx.iterate`.
+
+    Each report of the task replaces its previous report. An iteration only supplies the fraction.
+    """
+
+    def __init__(self, types: TypeRegistry) -> None:
+        self._types = types
+        self._message: str | None = None
+        self._data: bytes | None = None
+        self._own_fraction: float = 0
+        self._iterated_fraction: float | None = None
+        self._follows_iteration = True
+
+    def report(self, fraction: object, message: object, data: object) -> bytes:
+        """Encode the arguments of `Context.progress`, which documents the errors."""
+        if _is_structured(message):
+            if data is not None:
+                raise InvalidOptionError("message", type(message).__name__, "text if `data` is given too")
+            message, data = None, message
+        self._data = None if data is None else _encode_data(data, self._types)
+        self._message = None if message is None else to_text(message)
+        if fraction is None or (clamped := _clamp_fraction(fraction)) is None:
+            return encode_progress(self._iterated_fraction, self._message, self._data)
+        self._own_fraction, self._iterated_fraction, self._follows_iteration = clamped, None, False
+        return encode_progress(clamped, self._message, self._data)
+
+    def begin_iteration(self) -> None:
+        """Let an iteration supply the fraction, until the task reports a fraction of its own."""
+        self._follows_iteration = True
+
+    def report_iteration(self, fraction: float) -> bytes | None:
+        """Encode an iteration's fraction with the task's last message and data.
+
+        Returns None if the task has reported a fraction during this iteration, or a higher fraction before it.
+        """
+        if not self._follows_iteration or fraction < self._own_fraction:
+            return None
+        self._iterated_fraction = min(fraction, 1)
+        return encode_progress(self._iterated_fraction, self._message, self._data)
+
+
+def encode_progress(fraction: float | None, message: str | None, data: bytes | None = None) -> bytes:
+    """Encode a report, omitting fields that are None. `data` is JSON. Never raises."""
+    fields: dict[str, object] = {}
+    if fraction is not None and (clamped := _clamp_fraction(fraction)) is not None:
+        fields["fraction"] = clamped
+    if message is not None:
+        fields["message"] = to_text(message)
+    if data is not None:
+        fields["value"] = msgspec.Raw(data)
+    return msgspec.json.encode(fields)
+
+
+def to_text(value: object) -> str:
+    """Return `str(value)` as valid UTF-8. Never raises."""
+    try:
+        return str(value).encode("utf-8", "replace").decode()
+    except Exception:
+        return f"<{type(value).__name__}>"
+
+
+def _is_structured(message: object) -> bool:
+    """Return whether a message is really data. Anything else, such as a lazy translation, is shown as its `str`."""
+    if message is None or isinstance(message, str | BaseException):
+        return False
+    return isinstance(message, Mapping | list | tuple | set | frozenset) or field_names(message) is not None
+
+
+def _encode_data(data: object, types: TypeRegistry) -> bytes:
+    from echomq.serialization.durable import encode_unchecked  # noqa: PLC0415 - producers do not need it
+
+    if len(encoded := encode_unchecked(data, types)) > MAX_DATA_BYTES:
+        raise PayloadTooLargeError("progress", len(encoded), MAX_DATA_BYTES)
+    return encoded
+
+
+def _clamp_fraction(value: Any) -> float | None:
+    try:
+        number = value if type(value) in (float, int) else float(value.__float__())  # Unlike `float`, parses no text.
+    except Exception:
+        _warn_of_fraction(type(value).__name__)
+        return None
+    return None if number != number else min(max(number, 0), 1)  # `isnan` would fail for a huge integer.
+
+
+@lru_cache(maxsize=16)  # Warns once for each type.
+def _warn_of_fraction(type_name: str) -> None:
+    message = "Ignoring the `fraction` of `ctx.progress`, because %s is not a number. Pass text as `message=`"
+    logging.getLogger("echomq.tasks").warning(message, type_name)
