@@ -30,7 +30,7 @@ from echomq.app import EchoMQ, state_of
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK, ResultWait
 from echomq.engine.tasks.lifespans import DeclaredLifespan, LifespanResources
 from echomq.engine.tasks.retry import ControlFlow
-from echomq.engine.worker.ack.acker import AckVerdict, PendingAck, send_ack
+from echomq.engine.worker.ack.acker import AckVerdict, PendingAck, reject_result, send_ack
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
     BlockAction,
@@ -402,7 +402,9 @@ class Drain:
 
     async def _ack(self, queue: "_DrainedQueue", job: ActiveJob, action: AckAction) -> None:
         queue.resources.active.discard([job])
-        verdict = None
+        verdict, max_bytes = None, queue.resources.max_payload_bytes
+        if isinstance(action, Completion) and action.result is not None and len(action.result) > max_bytes:
+            action = reject_result(job, action.result, max_bytes)
         await job.before_ack()
         if job.lease.lost_reason is None:
             state = state_of(self._app)

@@ -91,7 +91,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.results.calls import save_failures
-from echomq.protocol.sizes import check_size, max_batch_size
+from echomq.protocol.sizes import max_batch_size
 from echomq.protocol.steps.calls import suspend
 from echomq.protocol.steps.records import Suspension
 
@@ -365,8 +365,7 @@ class Acker(Service):
                     queued.appendleft(ack)
                     break
                 if len(action.result) > self._queue.max_payload_bytes:
-                    ack.job.error = PayloadTooLargeError("result", len(action.result), self._queue.max_payload_bytes)
-                    ack.action = BuryAction(f"The job ran, but its result cannot be stored: {ack.job.error}")
+                    ack.action = reject_result(ack.job, action.result, self._queue.max_payload_bytes)
             is_leased = ack.job.lease.is_valid(now_ms)
             if ack.unconfirmed_verdict is not None and (self.is_stopping or not is_leased):
                 self.recorder.record_unconfirmed(ack, ack.unconfirmed_verdict)
@@ -482,6 +481,12 @@ class Acker(Service):
         self.add(ack, is_last=True)
 
 
+def reject_result(job: ActiveJob, result: bytes, max_bytes: int) -> BuryAction:
+    """Return the action for a job whose result is too large to store. A retry would only repeat the job's effects."""
+    job.error = PayloadTooLargeError("result", len(result), max_bytes)
+    return BuryAction(f"The job ran, but its result cannot be stored: {job.error}")
+
+
 async def send_ack(queue: QueueResources, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
     """Send a single ack and its history record, without retries, and return the server's verdict."""
     job, action = ack.job, ack.action
@@ -516,7 +521,6 @@ async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryW
     match action:
         case Completion():
             [(_, records)] = history.pack([ack])
-            check_size("result", action.result or b"", queue.max_payload_bytes)
             (verdict,) = await queue.run(complete_recorded, [action], records, history.retention)
             return verdict
         case RetryAction():
