@@ -19,6 +19,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
 from copy import copy
 from dataclasses import replace
+from datetime import tzinfo
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
@@ -588,7 +589,7 @@ class EchoMQ:
         self,
         expression: str,
         *,
-        tz: str | None = None,
+        tz: str | tzinfo | None = None,
         dst_gap: DstGapPolicy = DstGapPolicy.CRON,
         dst_fold: DstFoldPolicy = DstFoldPolicy.CRON,
         **options: Unpack[ScheduleOptions],
@@ -604,8 +605,8 @@ class EchoMQ:
 
         Args:
             expression: A cron expression. See `Cron` for the syntax.
-            tz: The IANA time zone in which the expression is evaluated. Defaults to UTC, or to `TIME_ZONE` for the
-                application of `echomq.contrib.django`.
+            tz: The time zone of the expression, as an IANA name or a `ZoneInfo`. Defaults to UTC, or to `TIME_ZONE` for
+                the application of `echomq.contrib.django`.
             dst_gap: What to do with times that are skipped when the clocks go forward.
             dst_fold: What to do with times that occur twice when the clocks go back.
             **options: See `ScheduleOptions`.

@@ -33,6 +33,9 @@ from echomq.serialization.encryption import MARKER, Keyring, is_encrypted, repla
 
 MAX_VERSION: Final = 2**31 - 1
 
+NO_TIMEOUT_MS: Final = MAX_SAFE_INTEGER
+"""The `timeout_ms` of a job without a time limit. A reader that takes it literally waits for 285,000 years."""
+
 MAX_DISPLAYED_BYTES: Final = 1024 * 1024
 """Larger arguments and results are not decoded for display, because their objects can take 50 times the memory."""
 
@@ -134,7 +137,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         expires_at: The deadline for starting the job, in Unix milliseconds on the server clock.
         scheduled: Whether this is the payload of a schedule, so that the job's row has its tick.
         expires_in_ms: For the job of a schedule, the deadline for starting it, counted from its tick.
-        timeout_ms: Overrides the task's timeout.
+        timeout_ms: Overrides the task's timeout. `NO_TIMEOUT_MS` removes it.
         grace_ms: Overrides the time from the task's timeout to its hard timeout.
         max_attempts: A copy of the job's attempt limit for the worker, because a claim does not return the limit. The
             server enforces the limit in the row.

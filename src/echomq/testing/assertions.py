@@ -138,10 +138,15 @@ class JobMatcher:
                 return self._matches_expiry(job, request.envelope.expires_at)
             case "timeout":
                 return request.envelope.timeout_ms == self._options.timeout_ms
-            case "wait_for_capacity":  # Not a property of the job.
+            case "hard_timeout":
+                envelope = request.envelope
+                return (envelope.timeout_ms, envelope.grace_ms) == (self._options.timeout_ms, self._options.grace_ms)
+            case "tags":
+                return set(self._options.tags) <= set(request.envelope.tags.split())
+            case "wait_for_capacity" | "on_commit":  # Not a property of the job.
                 return True
             case "headers":
-                return request.headers == self._options.headers
+                return request.headers == (self._options.headers or {})
             case "unique" | "unique_key":
                 return self._matches_unique(job)
             case _:  # lane, priority, job_id, max_attempts

@@ -55,6 +55,7 @@ class FakeJob:
         attempt: The attempt number.
         is_last_attempt: The value of `Context.is_last_attempt`.
         enqueued_at: The value of `Context.enqueued_at`. Defaults to now.
+        scheduled_at: The value of `Context.scheduled_at`.
         state: The dictionary in which hooks and the task share objects, as `Context.state`.
         payload: The undecoded payload, for testing `Worker.raw` handlers.
         headers: The job's headers.
@@ -84,6 +85,7 @@ class FakeJob:
     attempt: int = 1
     is_last_attempt: bool = False
     enqueued_at: datetime = field(default_factory=SYSTEM_CLOCK.now, compare=False)
+    scheduled_at: datetime | None = None
     state: dict[str, Any] = field(default_factory=dict)
     payload: bytes | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
@@ -103,8 +105,6 @@ class FakeJob:
     sleeps: list[str] = field(default_factory=list)
     workflows: list[Workflow[Any]] = field(default_factory=list)
     recorded_retry: tuple[BaseException, int] | None = None
-    # For a real job, `tick` identifies the run of a schedule that has enqueued the job. A fake job has no schedule.
-    tick: str | None = field(default=None, init=False, repr=False)
     started_at: float | None = field(
         default_factory=lambda: SYSTEM_CLOCK.monotonic(),  # noqa: PLW0108 - the source can be replaced
         init=False,
@@ -129,6 +129,11 @@ class FakeJob:
     def retries(self) -> int:
         """The value of `Context.retries`, as if every earlier attempt had failed."""
         return self.attempt - 1
+
+    @property
+    def idempotency_scope(self) -> str:
+        """What `Context.idempotency_key` derives from. Internal."""
+        return str(self.job_id)
 
     @property
     def context(self) -> Context:

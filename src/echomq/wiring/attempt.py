@@ -77,7 +77,7 @@ class QueueFeatures:
             job.attachments.append(NodeAttempt(link, partial(workflows, link.queue, link.shard)))
 
         shard_count = state_of(app).backend.aio.directory.declared_count(queue.keys.queue) or 1
-        progress, backoff = ProgressSender(queue, resources.stats), resources.options.backoff
+        progress, backoff = ProgressSender(queue, resources.stats), resources.options.retry_backoff
         self.workflows = state_of(app).backend.aio.create_advancer(queue.keys)
         self.limiters = LimiterClient(queue.keys, queue.runner, queue.fetch, app.registry)
         self.output = OutputChannel(queue, progress)

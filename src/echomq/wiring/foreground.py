@@ -35,8 +35,7 @@ from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution.dependencies import enter_lifespans
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.invoke import BatchInvoker, Invoker, MiddlewareChain, TaskResolver
-from echomq.engine.worker.execution.prepare import identify_tick
-from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, EarlierAttempts
+from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, EarlierAttempts, Tick
 from echomq.engine.worker.log import finish_logging_setup
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.sentry import enter_scope
@@ -125,7 +124,7 @@ def _load(app: EchoMQ, record: JobRecord) -> tuple[ActiveJob, QueueKeys, Journal
     job.token = Token(max(row.attempts + is_waiting, row.uncounted + 1))
     job.earlier, job.max_attempts = EarlierAttempts(row.unstarted_claims, row.uncounted), row.max_attempts
     job.checkpoint_data = row.checkpoint and check_decrypted(record.task, row.checkpoint, "checkpoint")
-    job.tick = identify_tick(shard.keys, row)
+    job.tick = Tick.of(shard.keys, row, row.tick_zone)
     journal = runner.run(load_journal(shard.keys, job.job_id))
     # The job has already undone its steps (`stage`), or it is ending and has undos left to run.
     if journal.stage or (journal.outstanding and b"ending" in row.extra):
@@ -257,7 +256,7 @@ class _MemoryBackend(StepBackend):
         lifespan_resources: LifespanResources,
         on_output: OnOutput,
     ) -> None:
-        super().__init__(state_of(app).backend.workflow_backend, keys, WorkerOptions().backoff)
+        super().__init__(state_of(app).backend.workflow_backend, keys, WorkerOptions().retry_backoff)
         self.lifespan_resources = lifespan_resources
         self._journal = journal
         self._steps = {step.name: step for step in journal.steps}

@@ -601,7 +601,7 @@ class Worker:
         if self._supervision is None or self._siblings is None or self._pool is None or self.is_stopping:
             return
         options, middleware = self._options, resources.middleware.origins(*TASK_PROCESS_HOOKS)
-        defaults = RetryDefaults(options.max_attempts, options.backoff)
+        defaults = RetryDefaults(options.max_attempts, options.retry_backoff)
         tasks = [task.definition for task in self._app.registry if task.definition.queue in weights]
         tasks = [task for task in tasks if task.name not in self._state.registry.possibly_unused]
         loads = [

@@ -38,8 +38,9 @@ def fired(case: Case, seed: Seed, jobs: Sequence[tuple[JobId, int]], due: int, *
     after = seed.copy()
     record = after.hashes[case.keys.schedule_record("s")]
     inherited = {name: record[name.encode()] for name in ("group", "max_attempts") if name.encode() in record}
+    zone = record.get(b"zone", b"UTC")
     for job, tick in jobs:
-        after.pending(job, payload=record[b"template"], schedule=b"s", tick=tick, **inherited)
+        after.pending(job, payload=record[b"template"], schedule=b"s", tick=tick, zone=zone, **inherited)
     fires = int(record.get(b"fires", b"0")) + len(jobs)
     last: dict[str, Arg] = (
         {"fires": fires, "last_id": jobs[-1][0], "last_tick": jobs[-1][1], "last_at": 0} if jobs else {}

@@ -91,7 +91,7 @@ def test_run_enqueues_now_and_keeps_next_run(case: Case, paused: bool) -> None:
     if paused:
         seed.schedule("s", due=NEVER, paused=b"1")
     case.given(seed)
-    after = seed.copy().pending(J2, schedule=b"s", tick=0, manual=b"1").queued_wakeups(1)
+    after = seed.copy().pending(J2, schedule=b"s", tick=0, zone=b"UTC", manual=b"1").queued_wakeups(1)
     after.schedule("s", due=NEVER if paused else 3, fires=5, last_id=J2, last_tick=0, last_at=0)
     case.assert_step(run_schedule(case.keys, "s", J2), Occurrence(J2, 0), after)
     case.assert_no_change(run_schedule(case.keys, "s", J2), Duplicate(J2))
@@ -100,7 +100,7 @@ def test_run_enqueues_now_and_keeps_next_run(case: Case, paused: bool) -> None:
 def test_run_uses_given_tick_and_schedule_lane(case: Case) -> None:
     seed = case.seed().schedule("s", due=3, group=red, max_attempts=2)
     case.given(seed)
-    after = seed.copy().pending(J1, schedule=b"s", tick=-7, group=red, max_attempts=2).queued_wakeups(1)
+    after = seed.copy().pending(J1, schedule=b"s", tick=-7, zone=b"UTC", group=red, max_attempts=2).queued_wakeups(1)
     after.schedule("s", due=3, fires=1, last_id=J1, last_tick=-7, last_at=0)
     call = run_schedule(case.keys, "s", J1, tick_ms=case.body.at_ms(-7))
     case.assert_step(call, Occurrence(J1, -7), after)

@@ -19,6 +19,7 @@ from echomq.engine.tasks.definition import TaskOptions
 from echomq.engine.tasks.options.job_tags import check_tag_templates, render_tags, template_parameters
 from echomq.engine.tasks.options.limit import Limit, cost_parameters, key_parameters
 from echomq.engine.tasks.options.unique import check_unique
+from echomq.engine.tasks.retry import RetryPolicy
 from echomq.errors import InvalidOptionError
 from echomq.serialization.secrets import find_secret_parameters
 
@@ -60,6 +61,9 @@ class MergedOptions:
         if inspect.iscoroutinefunction(function):
             options.pop("executor", None)
         options.update(own)
+        if options.get("backoff") is not None:  # A list of delays and `max_attempts` may come from different places.
+            policy = RetryPolicy.for_task(own, defaults)
+            options.update(backoff=policy.backoff, max_attempts=policy.max_attempts)
         self._tags = self._check_tags(options.pop("tags", ()))
         self._unique = check_unique(options.get("unique"))
         if self._unique is not None:

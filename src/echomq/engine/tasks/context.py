@@ -28,7 +28,7 @@ from echomq._utils.interrupts import shielded_iterator
 from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.progress import ProgressReports, to_text
-from echomq.engine.tasks.retry import Backoff, Fail, RetryPolicy
+from echomq.engine.tasks.retry import BackoffOption, Fail, RetryPolicy
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
@@ -160,7 +160,6 @@ class ContextJob(Protocol):
     queue: str
     lane: str | None
     payload: bytes | None
-    tick: str | None
     started_at: float | None
     recorded_retry: tuple[BaseException, int] | None
 
@@ -187,6 +186,16 @@ class ContextJob(Protocol):
     @property
     def enqueued_at(self) -> datetime:
         """When the job was enqueued."""
+        ...
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The time for which a schedule has created the job."""
+        ...
+
+    @property
+    def idempotency_scope(self) -> str:
+        """What the job's idempotency keys derive from."""
         ...
 
     @property
@@ -355,6 +364,15 @@ class Context:
         return self._job.enqueued_at
 
     @property
+    def scheduled_at(self) -> datetime | None:
+        """The tick for which a schedule has created the job, however late the job runs. None for any other job.
+
+        It is in the time zone of the cron schedule, so `ctx.scheduled_at.date()` is the local date. For an interval, it
+        is in UTC. It is the same for every attempt. If the schedule was run on request, it is the time of the request.
+        """
+        return self._job.scheduled_at
+
+    @property
     def state(self) -> dict[str, Any]:
         """A dictionary in which hooks and the task can share objects. It is local to this attempt and process."""
         return self._job.state
@@ -512,7 +530,7 @@ class Context:
         self,
         *,
         max_attempts: int | None = None,
-        backoff: Backoff | Duration | None = None,
+        backoff: BackoffOption | None = None,
         retry_on: type[BaseException] | tuple[type[BaseException], ...] | None = None,
         never_retry: type[BaseException] | tuple[type[BaseException], ...] | None = None,
         undo: Callable[[Any], object] | None = None,
@@ -528,7 +546,7 @@ class Context:
 
         Args:
             max_attempts: How often the function of each step may be called, not counting crashes.
-            backoff: The delay between those calls: a `Backoff`, or seconds or a timedelta for a fixed one.
+            backoff: The delay between those calls: a fixed delay, a list of delays or a `Backoff`.
             retry_on: Only these exceptions are retried.
             never_retry: These exceptions are never retried.
             undo: A function that reverses the step. It is called with the step's result if the step has finished, and
@@ -607,7 +625,7 @@ class Context:
         After a restore or a failover, a schedule may fire again for the same scheduled time. The new job then gets the
         same keys as the earlier job.
         """
-        return str(uuid5(_KEY_NAMESPACE, f"{self._job.tick or self.job_id}:{check_step_name(name)}"))
+        return str(uuid5(_KEY_NAMESPACE, f"{self._job.idempotency_scope}:{check_step_name(name)}"))
 
     @blocking_wait
     def sleep(self, name: str, duration: Duration | datetime) -> None:

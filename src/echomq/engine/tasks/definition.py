@@ -39,7 +39,7 @@ from echomq.engine.tasks.options.limit import Limit, cost_parameters, key_parame
 from echomq.engine.tasks.options.naming import check_aliases, check_task_name, default_task_name
 from echomq.engine.tasks.options.on_commit import OnCommit, check_on_commit
 from echomq.engine.tasks.options.unique import Unique, check_unique
-from echomq.engine.tasks.retry import Backoff, RetryPolicy, RetryStrategy
+from echomq.engine.tasks.retry import BackoffOption, RetryPolicy, RetryStrategy
 from echomq.engine.tasks.signature import TaskSignature, batch_returns_none, inspect_signature
 from echomq.errors import DecodeError, InvalidArgumentsError, InvalidOptionError, InvalidTaskError, UnknownTaskError
 from echomq.protocol.keys import LaneName, check_queue, lane_name
@@ -102,7 +102,7 @@ class TaskDefaults(TypedDict, total=False):
     max_attempts: int | None
     timeout: Duration | None
     hard_timeout: Duration | None
-    backoff: Backoff | Duration | None
+    backoff: BackoffOption | None
     retry_on: type[BaseException] | tuple[type[BaseException], ...] | None
     never_retry: type[BaseException] | tuple[type[BaseException], ...]
     retry_strategy: RetryStrategy | None
@@ -494,7 +494,7 @@ def define_task(
         function=function,
         kind=kind,
         is_exclusive=kind is TaskKind.THREAD and options.get("executor") is None,
-        policy=RetryPolicy().with_options(options),
+        policy=RetryPolicy.for_task(own, defaults or {}),
         timeout_ms=timeout_ms,
         grace_ms=grace_ms,
         result_ttl_ms=result_ttl_ms if has_result or "result_ttl" in own else None,

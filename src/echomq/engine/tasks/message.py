@@ -33,7 +33,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.tags import MAX_TAGS, check_tags
 from echomq.protocol.validation import check_max_attempts, check_priority
-from echomq.serialization.envelope import NodeLink
+from echomq.serialization.envelope import NO_TIMEOUT_MS, NodeLink
 from echomq.serialization.values import decode_stored_arguments
 
 R = TypeVar("R")
@@ -47,13 +47,13 @@ class EnqueueOptions(TypedDict, total=False):
     priority: int
     delay: Duration | None
     at: datetime | None
-    job_id: JobId | str
+    job_id: JobId | str | None
     max_attempts: int
-    timeout: Duration
-    hard_timeout: Duration
+    timeout: Duration | None
+    hard_timeout: Duration | None
     expires_in: Duration | None
-    headers: Mapping[str, str]
-    tags: Sequence[str]
+    headers: Mapping[str, str] | None
+    tags: Sequence[str] | None
     last_error: str | None
     on_commit: OnCommit
     wait_for_capacity: Duration | None
@@ -292,14 +292,22 @@ def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> Resolv
             changes[field] = resolve(value)
         elif name in ("unique", "unique_key"):
             changes |= _resolve_unique(base, options)
-        elif name == "hard_timeout":
-            changes["timeout_ms"], changes["grace_ms"] = timeouts_ms(options)
+        elif name in ("timeout", "hard_timeout"):
+            changes |= _resolve_timeouts(options)
         elif name != "queue":  # The queue is part of the definition; see `TaskDefinition.on_queue`.
             hint = _task_option_hint(name) if name in _TASK_ONLY_OPTIONS else did_you_mean(name, _OPTION_NAMES)
             raise unknown_option_error("enqueue", name, value, _OPTION_NAMES, hint=_CELERY_HINTS.get(name, hint))
     if base.tag_templates and len(changes.get("tags", ())) > (room := MAX_TAGS - len(base.tag_templates)):
         raise InvalidOptionError("tags", options["tags"], f"at most {room} tags in addition to those of the task")
     return msgspec.structs.replace(base, **changes)
+
+
+def _resolve_timeouts(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply `timeout` and `hard_timeout`. `timeout=None` removes the task's limit, unless `hard_timeout` sets one."""
+    timeout_ms, grace_ms = timeouts_ms(options)
+    if timeout_ms is None and "timeout" in options:
+        timeout_ms = NO_TIMEOUT_MS
+    return {"timeout_ms": timeout_ms, "grace_ms": grace_ms} if "hard_timeout" in options else {"timeout_ms": timeout_ms}
 
 
 def _resolve_unique(base: ResolvedOptions, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -368,12 +376,11 @@ _RESOLVERS: Final[Mapping[str, tuple[str, Callable[[Any], object]]]] = {
     "priority": ("priority", check_priority),
     "delay": ("delay_ms", lambda value: None if value is None else to_ms("delay", value)),
     "at": ("at_ms", lambda value: None if value is None else to_unix_ms("at", value)),
-    "job_id": ("job_id", _parse_job_id),
+    "job_id": ("job_id", lambda value: None if value is None else _parse_job_id(value)),
     "max_attempts": ("max_attempts", check_max_attempts),
-    "timeout": ("timeout_ms", lambda value: to_ms("timeout", value, minimum=1)),
     "expires_in": ("expires_in_ms", lambda value: None if value is None else to_ms("expires_in", value, minimum=1)),
-    "headers": ("headers", check_headers),
-    "tags": ("tags", check_tags),
+    "headers": ("headers", lambda value: None if value is None else check_headers(value)),
+    "tags": ("tags", lambda value: () if value is None else check_tags(value)),
     "last_error": ("last_error", _check_last_error),
     "on_commit": ("on_commit", check_on_commit),
     "wait_for_capacity": (

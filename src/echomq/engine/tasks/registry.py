@@ -22,7 +22,7 @@ from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.options.naming import check_task_name, script_module_name
 from echomq.errors import InvalidOptionError, UnknownTaskError
 from echomq.serialization.encryption import NO_KEYS, Keyring
-from echomq.serialization.envelope import Envelope, decode_envelope
+from echomq.serialization.envelope import NO_TIMEOUT_MS, Envelope, decode_envelope
 from echomq.serialization.tags import TypeRegistry
 
 # Modules and packages that discovery never imports, because they import test libraries or run a program.
@@ -162,7 +162,7 @@ class TaskRegistry(Generic[Task_co]):
         definition = self.get(envelope.task).definition
         codec = definition.schema.codec if encoding == definition.encoding else definition.schema.arguments(encoding)
         arguments = envelope.arguments(encoding)
-        timeout_ms = envelope.timeout_ms or definition.timeout_ms
+        timeout_ms = None if envelope.timeout_ms == NO_TIMEOUT_MS else envelope.timeout_ms or definition.timeout_ms
         # Application code can run in the constructor of a class, in a registered codec or in an upgrade.
         if check is not None and (codec.has_classes or self.types.by_name or envelope.v != definition.version):
             check(definition.name, envelope.v, arguments, timeout_ms)

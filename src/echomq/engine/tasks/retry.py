@@ -9,7 +9,7 @@ wait such as `Context.sleep`, whose outcome is stored so that later attempts do 
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC
@@ -48,6 +48,7 @@ _MAX_HEADER_PAUSE_S: Final = 3600
 _DEFAULT_HEADER_PAUSE_S: Final = 60
 
 _MAX_EXPONENT: Final = 64
+_MAX_LISTED_DELAYS: Final = 1_000
 _MISSING_KEY_DELAY_S: Final = 5
 _MAX_GROUP_DEPTH: Final = 10
 _MAX_GROUP_MEMBERS: Final = 1_000
@@ -56,7 +57,7 @@ _MAX_TYPES_LISTED: Final = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backoff:
-    """Exponential backoff between attempts.
+    """The delays between attempts, which grow exponentially unless they are listed.
 
     A retried job keeps its original position in the queue, so growing delays stop old, failing jobs from starving
     newer ones.
@@ -66,6 +67,8 @@ class Backoff:
         maximum: The longest delay, in seconds or as a timedelta.
         factor: The multiplier applied after each attempt, from 1 to 100.
         jitter: The fraction of the delay that is random, from 0 to 1. With 0.5, an 8s delay becomes 4s to 8s.
+        delays: Up to 1,000 delays that replace `initial`, `maximum` and `factor`. The last delay repeats.
+            `backoff=[5, 300]` is short for `Backoff(delays=[5, 300], jitter=0)`.
 
     Raises:
         InvalidOptionError: A value is out of range.
@@ -75,6 +78,7 @@ class Backoff:
     maximum: Duration = 900.0
     factor: float = 2.0
     jitter: float = 0.5
+    delays: Sequence[Duration] = ()
 
     def __post_init__(self) -> None:
         initial_ms, maximum_ms = to_ms("initial", self.initial), to_ms("maximum", self.maximum)
@@ -85,6 +89,7 @@ class Backoff:
         # Normalize to seconds so that equal durations compare equal.
         object.__setattr__(self, "initial", initial_ms / 1000)
         object.__setattr__(self, "maximum", maximum_ms / 1000)
+        object.__setattr__(self, "delays", _check_delays("delays", self.delays))
 
     @classmethod
     def fixed(cls, delay: Duration, *, jitter: float = 0.0) -> Self:
@@ -106,9 +111,42 @@ class Backoff:
             attempt: The attempt that failed, counting from 1.
             rng: The source of jitter.
         """
-        exponent = min(max(attempt, 1) - 1, _MAX_EXPONENT)
-        delay_ms = min(to_ms("initial", self.initial) * self.factor**exponent, to_ms("maximum", self.maximum))
+        index = max(attempt, 1) - 1
+        if self.delays:
+            delay_ms: float = to_ms("delays", self.delays[min(index, len(self.delays) - 1)])
+        else:
+            growth = self.factor ** min(index, _MAX_EXPONENT)
+            delay_ms = min(to_ms("initial", self.initial) * growth, to_ms("maximum", self.maximum))
         return int(delay_ms * (1.0 - self.jitter + self.jitter * rng.fraction()))
+
+
+BackoffOption = Backoff | Duration | Sequence[Duration]
+"""What a `backoff` option accepts: a `Backoff`, a fixed delay, or a list of delays of which the last one repeats."""
+
+
+def to_backoff(value: BackoffOption, max_attempts: int | None = None) -> Backoff:
+    """Convert a `backoff` option, given the `max_attempts` that was set along with it.
+
+    Raises:
+        InvalidOptionError: The value is invalid, or it lists a delay that `max_attempts` never reaches.
+    """
+    if isinstance(value, Backoff):
+        return value
+    if not isinstance(value, Sequence):
+        to_ms("backoff", value)  # Report an invalid delay under the name that the user wrote.
+        return Backoff.fixed(value)
+    if not (delays := _check_delays("backoff", value)):
+        raise InvalidOptionError("backoff", value, "a list of at least one delay")
+    if max_attempts is not None and check_max_attempts(max_attempts) <= len(delays):
+        expected = f"at least {len(delays) + 1}, so that each delay of `backoff` is used"
+        raise InvalidOptionError("max_attempts", max_attempts, expected, hint="It also counts the first attempt.")
+    return Backoff(delays=delays, jitter=0.0)
+
+
+def _check_delays(name: str, delays: Sequence[Duration]) -> tuple[float, ...]:
+    if not isinstance(delays, list | tuple) or len(delays) > _MAX_LISTED_DELAYS:
+        raise InvalidOptionError(name, delays, f"a list of up to {_MAX_LISTED_DELAYS:,} delays")
+    return tuple(to_ms(name, delay) / 1000 for delay in delays)
 
 
 class ControlFlow(BaseException):
@@ -293,23 +331,37 @@ class RetryPolicy(Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if self.max_attempts is not None:
             force_setattr(self, "max_attempts", check_max_attempts(self.max_attempts))
-        check_type("backoff", self.backoff, Backoff | None, "a Backoff, a number of seconds or a timedelta")
+        check_type("backoff", self.backoff, Backoff | None, "a Backoff")
         for name, types in (("retry_on", self.retry_on or ()), ("never_retry", self.never_retry)):
             if not isinstance(types, tuple) or not all(map(_is_exception_type, types)):
                 raise InvalidOptionError(name, types, "an exception type or a tuple of exception types")
         if self.retry_strategy is not None and not callable(self.retry_strategy):
             raise InvalidOptionError("retry_strategy", self.retry_strategy, "a function that takes (error, attempt)")
 
+    @classmethod
+    def for_task(cls, own: Mapping[str, Any], defaults: Mapping[str, Any]) -> Self:
+        """Return the policy of a task, whose `own` options override the `defaults` even if they are None."""
+        inherited = {name: value for name, value in defaults.items() if name not in own}
+        return cls().with_options(inherited).with_options(own)
+
     def with_options(self, options: Mapping[str, Any]) -> Self:
-        """Return a copy with the retry options in `options` applied, ignoring None. Raises `InvalidOptionError`."""
+        """Return a copy with the retry options in `options` applied, ignoring None. Raises `InvalidOptionError`.
+
+        A list of delays raises the inherited `max_attempts` as far as is needed to reach each delay.
+        """
         changes = {name: options[name] for name in self.__struct_fields__ if options.get(name) is not None}
-        if not isinstance(backoff := changes.get("backoff"), Backoff | None):
-            to_ms("backoff", backoff)  # Report an invalid delay under the name that the user wrote.
-            changes["backoff"] = Backoff.fixed(backoff)
+        if "backoff" in changes:
+            changes["backoff"] = backoff = to_backoff(changes["backoff"], changes.get("max_attempts"))
+            if self.max_attempts is not None:
+                changes.setdefault("max_attempts", max(self.max_attempts, len(backoff.delays) + 1))
         for name in ("retry_on", "never_retry"):
             if isinstance(changes.get(name), type):
                 changes[name] = (changes[name],)
         return type(self)(**asdict(self) | changes) if changes else self
+
+    def attempt_limit(self, default: int) -> int:
+        """Return `max_attempts`, or else the worker's `default`, raised to reach each listed delay."""
+        return self.max_attempts or (default if self.backoff is None else max(default, len(self.backoff.delays) + 1))
 
 
 def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> RetryDecision:

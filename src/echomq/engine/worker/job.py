@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, ParamSpec, Protocol, Self, TypeVar
+from zoneinfo import ZoneInfo
 
 import msgspec
 
@@ -57,6 +58,7 @@ from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE, MAX_PAYLOAD_BYTES
 from echomq.serialization.encryption import NO_KEYS, Keyring
@@ -231,6 +233,28 @@ class FailedCall(msgspec.Struct, eq=False, weakref=True):
                 call_when_logged(self.errors, partial(clear_locals, self.errors))
 
 
+class Tick(msgspec.Struct, frozen=True, array_like=True):
+    """The time for which a schedule has created a job.
+
+    Attributes:
+        at_ms: The Unix time.
+        zone: The name of the schedule's time zone.
+        identity: Identifies the schedule and the time. None if the schedule was run on request.
+    """
+
+    at_ms: int
+    zone: str
+    identity: str | None
+
+    @classmethod
+    def of(cls, keys: QueueKeys, row: StoredJob, zone: str | None) -> Self | None:
+        """Return the tick of a stored job, if it has one."""
+        if row.tick_ms is None:
+            return None
+        identity = f"{keys.namespace or ''}\n{keys.queue}\n{row.schedule}\n{row.tick_ms}"
+        return cls(row.tick_ms, zone or "UTC", None if row.is_manual else identity)
+
+
 @dataclass(slots=True, eq=False, repr=False)
 class ActiveJob(AttemptState):
     """One attempt of a job, from its claim to its acknowledgement.
@@ -257,8 +281,7 @@ class ActiveJob(AttemptState):
     """The decoded payload. None for a raw handler, which is not a registered task and decodes its own payload."""
     has_callbacks: bool = False
     """Whether decoding the payload runs the application's code, and so needs a thread."""
-    tick: str | None = None
-    """If a schedule has created the job, identifies that schedule and the time at which it was due."""
+    tick: Tick | None = None
     earlier: EarlierAttempts = _FIRST_ATTEMPT
     max_attempts: int | None = None
     timeout_ms: int | None = None
@@ -397,6 +420,16 @@ class ActiveJob(AttemptState):
     def enqueued_at(self) -> datetime:
         """When the job's id was generated. The id contains that time."""
         return datetime.fromtimestamp(self.job_id.minted_at_ms / 1000, UTC)
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The time of the job's tick, in the zone of its schedule."""
+        return None if self.tick is None else datetime.fromtimestamp(self.tick.at_ms / 1000, ZoneInfo(self.tick.zone))
+
+    @property
+    def idempotency_scope(self) -> str:
+        """What the job's idempotency keys derive from. A tick that fires again after a failover keeps its keys."""
+        return (self.tick and self.tick.identity) or str(self.job_id)
 
     @property
     def state(self) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from echomq._utils.validation import (
     to_ms,
     to_plain_number,
 )
-from echomq.engine.tasks.retry import Backoff
+from echomq.engine.tasks.retry import Backoff, BackoffOption, to_backoff
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import check_queue
 from echomq.protocol.sizes import MAX_BATCH_SIZE
@@ -77,7 +77,7 @@ class WorkerOptions:
         max_crashes: Dead-letter a job after this many crashes, even if it has attempts left. A crash is a started
             attempt whose process died or whose lease expired. If other jobs may have caused the last crash, the job
             first runs once more by itself.
-        backoff: Retry delay for tasks that do not set their own.
+        backoff: A `Backoff`, a fixed delay or a list of delays, for tasks that do not set their own.
         result_ttl: How long the results of raw handlers are stored. None stores no results.
         shutdown_timeout: How long running jobs may continue after `Worker.stop` before they are cancelled and released.
             None waits until they finish, or until `Worker.stop` is called again.
@@ -111,7 +111,7 @@ class WorkerOptions:
     poll_interval: Duration = 2
     max_attempts: int = 20
     max_crashes: int = 3
-    backoff: Backoff = Backoff()  # noqa: RUF009 - immutable
+    backoff: BackoffOption = field(default=Backoff(), hash=False)
     result_ttl: Duration | None = None
     shutdown_timeout: Duration | None = 20
     cancel_timeout: Duration = 2
@@ -137,6 +137,7 @@ class WorkerOptions:
     batch_window_ms: int = field(init=False, repr=False)
     loop_lag_threshold_ms: int | None = field(init=False, repr=False)
     report_interval_ms: int = field(init=False, repr=False)
+    retry_backoff: Backoff = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         for each in fields(self):
@@ -154,7 +155,7 @@ class WorkerOptions:
         check_flag("record_metrics", self.record_metrics)
         check_type("name", self.name, str | None, "a string or None")
         object.__setattr__(self, "release", _check_release(self.release or ""))
-        check_type("backoff", self.backoff, Backoff, "a Backoff instance")
+        object.__setattr__(self, "retry_backoff", to_backoff(self.backoff, self.max_attempts))
 
         for name, minimum_ms in _MIN_DURATIONS_MS.items():
             object.__setattr__(self, f"{name}_ms", to_ms(name, getattr(self, name), minimum=minimum_ms))

@@ -7,6 +7,7 @@ This module only validates and records the declarations, at import time. Workers
 import dataclasses
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import tzinfo
 from typing import Any, Final, TypedDict, TypeVar, Unpack, cast
 
 from msgspec import Struct
@@ -46,7 +47,8 @@ class TriggerOptions(TypedDict, total=False):
         every: The interval. By default, the first tick is one interval after the schedule is first registered.
         offset: Align ticks to the Unix epoch plus this offset: `every=3600, offset=1800` fires at half past, in UTC.
         cron: A five-field cron expression.
-        tz: The IANA time zone of the cron expression. Defaults to UTC, or to `TIME_ZONE` under Django.
+        tz: The time zone of the cron expression, as an IANA name or a `ZoneInfo`. Defaults to UTC, or to `TIME_ZONE`
+            under Django.
         dst_gap: What to do when a daylight saving change skips the time.
         dst_fold: What to do when a daylight saving change repeats the time.
     """
@@ -54,7 +56,7 @@ class TriggerOptions(TypedDict, total=False):
     every: Duration | None
     offset: Duration | None
     cron: str | None
-    tz: str | None
+    tz: str | tzinfo | None
     dst_gap: DstGapPolicy
     dst_fold: DstFoldPolicy
 

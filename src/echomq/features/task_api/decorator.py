@@ -48,7 +48,9 @@ class TaskDecorator:
             `timeout` plus `cancel_timeout`.
         cancel_timeout: How long the task may take to clean up after it was asked to stop. Defaults to the worker's
             setting, normally 2 seconds. A worker that is shutting down waits no longer than its own setting.
-        backoff: A fixed delay between attempts, or a `Backoff`. Defaults to the worker's exponential backoff.
+        backoff: A fixed delay between attempts, a list of delays of which the last one repeats, or a `Backoff`.
+            Defaults to the worker's exponential backoff. A list raises the default `max_attempts` if it is too low to
+            reach each delay.
         retry_on: Retry only these exception types. Defaults to all.
         never_retry: Never retry these exception types.
         retry_strategy: Called with the exception and the attempt number. Returns `Retry`, `Snooze`, `RateLimited` or

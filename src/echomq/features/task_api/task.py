@@ -363,7 +363,7 @@ class Task(Generic[P, R]):
             job_id: An id from `app.jobs(queue).mint()`. Enqueueing an id again has no effect while the server has its
                 job, or that job's result or record in the history.
             max_attempts: Total number of attempts, including the first. With 1, the job does not start twice.
-            timeout: Time limit for each attempt.
+            timeout: Time limit for each attempt. None removes the task's `timeout` and `hard_timeout` for this job.
             hard_timeout: Time after which an attempt is terminated. Without `timeout` in the same call, this is the
                 job's only time limit.
             expires_in: Start no attempt later than this after the job was first due. None disables expiry.

@@ -35,7 +35,7 @@ from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction, RetryDefaults
 from echomq.engine.worker.attempt.state import Event, StopReason
 from echomq.engine.worker.execution.hooks import HookCall
-from echomq.engine.worker.job import ActiveBatch, ActiveJob, EarlierAttempts
+from echomq.engine.worker.job import ActiveBatch, ActiveJob, EarlierAttempts, Tick
 from echomq.errors import InvalidTaskError
 from echomq.features.output.writer import OutputChange
 from echomq.features.steps.replay import JournalReply
@@ -105,7 +105,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag
     payload: bytes | None
     checkpoint: bytes | None
     earlier: EarlierAttempts
-    tick: str | None = None
+    tick: Tick | None = None
     max_attempts: int | None = None
     key_prefix: bytes = QueueKeys("default").base
     needs_result: bool = False

@@ -49,7 +49,7 @@ class PoolRunner:
         self.steps = steps
         self.progress = progress
         self.needs_results = bool(resources.middleware.hooks("on_success"))
-        self._retry_defaults = RetryDefaults(resources.options.max_attempts, resources.options.backoff)
+        self._retry_defaults = RetryDefaults(resources.options.max_attempts, resources.options.retry_backoff)
         self._middleware = resources.middleware.origins(*TASK_PROCESS_HOOKS)
         self._lifespans_s = resources.lifespan_resources.shared_setup_s
         self._loads: dict[str, LoadRequest] = {}

@@ -284,6 +284,7 @@ def decode_row(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
         schedule=_optional_str(fields.pop(b"schedule", None)),
         is_manual=fields.pop(b"manual", None) is not None,
         tick_ms=_optional_int(fields.pop(b"tick", None)),
+        tick_zone=_optional_str(fields.pop(b"zone", None)),
         checkpoint=fields.pop(b"checkpoint", None),
         cancel_reason=_optional_str(fields.pop(b"cancel", None)),
         is_cancelled=is_cancelled,

@@ -34,6 +34,7 @@ class StoredJob(Struct, frozen=True, kw_only=True):
         ready_at_ms: When the job last became ready after a delay, or after it was dead.
         schedule: The name of the schedule that created the job.
         tick_ms: The scheduled time that the job represents.
+        tick_zone: The time zone of the schedule at that time. Release 0.1.0 did not store it.
         is_manual: Whether the schedule was run on request, so that `tick_ms` is only the time of that request.
         cancel_reason: The reason of a pending cancellation request.
         is_cancelled: Whether it is stored as dead because it was cancelled.
@@ -61,6 +62,7 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     ready_at_ms: int | None = None
     schedule: str | None = None
     tick_ms: int | None = None
+    tick_zone: str | None = None
     is_manual: bool = False
     checkpoint: bytes | None = None
     cancel_reason: str | None = None

@@ -14,7 +14,7 @@ schedule uses this module to find its ticks.
 
 from collections import deque
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final
 from zoneinfo import ZoneInfo
@@ -153,6 +153,15 @@ def wall_times_before(expression: str, before_s: int) -> Iterator[int]:
 
 def _naive_datetime(wall_s: int) -> datetime:
     return _EPOCH + timedelta(seconds=wall_s)
+
+
+def to_zone_name(zone: str | tzinfo) -> str:
+    """Return the name under which a schedule stores a time zone, or raise `InvalidOptionError`."""
+    name = zone.key if isinstance(zone, ZoneInfo) else "UTC" if zone == UTC else zone
+    if not isinstance(name, str):
+        raise InvalidOptionError("timezone", zone, f"{_EXPECTED_TIMEZONE}, as a name or a ZoneInfo that has one")
+    load_timezone(name)
+    return name
 
 
 def load_timezone(name: str) -> ZoneInfo:

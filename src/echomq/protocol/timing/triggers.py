@@ -6,13 +6,14 @@ tick, from which all the others follow.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import tzinfo
 from enum import StrEnum
 from typing import Final, Self, TypeAlias
 
 from echomq._utils.text import format_duration_ms
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError
-from echomq.protocol.timing.cron import CronRule, has_fixed_times, load_timezone, normalize_expression
+from echomq.protocol.timing.cron import CronRule, has_fixed_times, load_timezone, normalize_expression, to_zone_name
 
 MAX_PERIOD_MS: Final = 10**12
 """The longest interval, about 31 years."""
@@ -97,7 +98,7 @@ class Every:
             tick_ms += self.period_ms
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class Cron:
     """A trigger that fires when a cron expression matches the local time.
 
@@ -107,7 +108,7 @@ class Cron:
 
     Attributes:
         expression: Five fields: minute, hour, day of month, month and day of week.
-        timezone: An IANA time zone, such as `Europe/Berlin`.
+        timezone: The name of an IANA time zone, such as `Europe/Berlin`. You can also pass a `ZoneInfo` or `UTC`.
         dst_gap: How to handle times that a daylight saving change skips.
         dst_fold: How to handle times that a daylight saving change repeats.
 
@@ -116,15 +117,20 @@ class Cron:
     """
 
     expression: str
-    timezone: str = "UTC"
-    dst_gap: DstGapPolicy = DstGapPolicy.CRON
-    dst_fold: DstFoldPolicy = DstFoldPolicy.CRON
+    timezone: str
+    dst_gap: DstGapPolicy
+    dst_fold: DstFoldPolicy
 
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "expression", normalize_expression(self.expression))
-        load_timezone(self.timezone)
-        for name, policy_type in (("dst_gap", DstGapPolicy), ("dst_fold", DstFoldPolicy)):
-            value = getattr(self, name)
+    def __init__(
+        self,
+        expression: str,
+        timezone: str | tzinfo = "UTC",
+        dst_gap: DstGapPolicy = DstGapPolicy.CRON,
+        dst_fold: DstFoldPolicy = DstFoldPolicy.CRON,
+    ) -> None:
+        object.__setattr__(self, "expression", normalize_expression(expression))
+        object.__setattr__(self, "timezone", to_zone_name(timezone))
+        for name, value, policy_type in (("dst_gap", dst_gap, DstGapPolicy), ("dst_fold", dst_fold, DstFoldPolicy)):
             if value not in list(policy_type):
                 raise InvalidOptionError(name, value, f"one of {', '.join(policy_type)}")
             object.__setattr__(self, name, policy_type(value))

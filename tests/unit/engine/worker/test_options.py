@@ -25,7 +25,7 @@ from echomq.worker import WorkerOptions
         {"maintenance_batch_size": 1_001},
         {"shutdown_timeout": -1},
         {"result_ttl": 0},
-        {"backoff": 5},
+        {"backoff": "5"},
     ],
 )
 def test_invalid_value_raises_error_naming_the_option(values: dict[str, object]) -> None:
@@ -42,7 +42,7 @@ def test_default_retries_start_within_seconds_and_span_an_hour_with_any_jitter()
     options = WorkerOptions()
     shortest, longest = (
         [
-            options.backoff.delay_ms(attempt, Mock(fraction=Mock(return_value=x)))
+            options.retry_backoff.delay_ms(attempt, Mock(fraction=Mock(return_value=x)))
             for attempt in range(1, options.max_attempts)
         ]
         for x in (0.0, 1.0)

@@ -153,7 +153,7 @@ def action_for_error(
 
     `rate_limits` is how often the job has raised `RateLimited` before.
     """
-    max_attempts = policy.max_attempts or defaults.max_attempts
+    max_attempts = policy.attempt_limit(defaults.max_attempts)
     try:
         decision = decide_retry(policy, error, attempt)
         if isinstance(decision, DeadLetter):

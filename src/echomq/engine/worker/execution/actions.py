@@ -124,7 +124,7 @@ class ActionChooser:
     """
 
     def __init__(self, options: WorkerOptions, rng: RandomSource) -> None:
-        self._retry_defaults = RetryDefaults(options.max_attempts, options.backoff)
+        self._retry_defaults = RetryDefaults(options.max_attempts, options.retry_backoff)
         self._max_crashes = options.max_crashes
         self._rng = rng
 
@@ -217,7 +217,9 @@ class ActionChooser:
         is_crash = issubclass(type(error), TaskProcessExitedError)
         if is_crash and request is not None and request.definition.is_exclusive:
             # As after a crash of the worker process, `retry_on`, `backoff` and the like have no say.
-            policy = RetryPolicy(max_attempts=policy.max_attempts, backoff=_NO_BACKOFF)
+            policy = RetryPolicy(
+                max_attempts=policy.attempt_limit(self._retry_defaults.max_attempts), backoff=_NO_BACKOFF
+            )
         action: AckAction = action_for_error(
             error,
             policy,

@@ -49,7 +49,7 @@ from echomq.engine.worker.execution.actions import ActionChooser
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources, needs_task_process
 from echomq.engine.worker.execution.hooks import CallbackRunner
 from echomq.engine.worker.execution.invoke import Invoker
-from echomq.engine.worker.job import ActiveJob, EarlierAttempts, QueueResources
+from echomq.engine.worker.job import ActiveJob, EarlierAttempts, QueueResources, Tick
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import LOG, log_job_event
 from echomq.engine.worker.tracebacks import format_thread_stack
@@ -57,11 +57,13 @@ from echomq.errors import DecodeError, EchoMQError, JobTimeoutError, UnknownTask
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits.calls import reserve_start
 from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.schedules.calls import get_schedule
+from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.timing.triggers import Cron
 from echomq.serialization.encryption import check_decrypted
 from echomq.serialization.envelope import (
     decrypt_payload,
@@ -459,7 +461,10 @@ class JobPreparer:
         task = None if job.request is None else job.request.definition
         if task is not None and (task.limit is not None or task.unique is not None or self._fetch.ruled_tasks):
             self._features.attach_limits(job)
-        job.max_attempts = job.max_attempts or self._options.max_attempts
+        default = self._options.max_attempts
+        if task is not None and task.policy.backoff is not None:
+            default = task.policy.attempt_limit(default)
+        job.max_attempts = job.max_attempts or default
         return self._resolver.invokers[job.task_name]
 
     def _check_authentic(self, job: ActiveJob) -> None:
@@ -526,10 +531,18 @@ class JobPreparer:
             row = await retry_request(job, "load the tick", lambda: self._queue.runner.run(call))
             if isinstance(row, StoredJob) and row.tick_ms is not None:
                 if envelope.scheduled:
-                    job.tick = identify_tick(self._queue.keys, row)
+                    job.tick = Tick.of(self._queue.keys, row, row.tick_zone or await self._load_zone(job, row))
                 if envelope.expires_in_ms is not None:
                     return row.tick_ms + envelope.expires_in_ms
         return envelope.expires_at
+
+    async def _load_zone(self, job: ActiveJob, row: StoredJob) -> str | None:
+        """Return the current time zone of a job's schedule, for a row that does not record the zone."""
+        if row.schedule is None:
+            return None
+        call = get_schedule(self._queue.keys, row.schedule).from_primary()
+        found = await retry_request(job, "load the time zone", lambda: self._queue.runner.run(call))
+        return found.trigger.timezone if isinstance(found, StoredSchedule) and isinstance(found.trigger, Cron) else None
 
     def _reject(self, job: ActiveJob, error: UnknownTaskError | DecodeError, info: AttemptInfo | None) -> EndAttempt:
         """Defer a job that another worker may be able to decode, and dead-letter any other."""
@@ -657,13 +670,6 @@ async def retry_request(
             level = logging.ERROR if is_reported else logging.DEBUG
             LOG.log(level, "Queue %s: failed to %s for %r, retrying: %s", job.queue, description, job, error)
         await asyncio.sleep(_RETRY_DELAY_S)
-
-
-def identify_tick(keys: QueueKeys, row: StoredJob) -> str | None:
-    """Return the `ActiveJob.tick` of a job, or None unless a schedule has fired it."""
-    if row.tick_ms is None or row.is_manual:
-        return None
-    return f"{keys.namespace or ''}\n{keys.queue}\n{row.schedule}\n{row.tick_ms}"
 
 
 def _delays_start(job: ActiveJob) -> bool:

@@ -47,7 +47,9 @@ local function enqueue_occurrences(base, name, record, lane, jobs, now)
       'schedule',
       name,
       'tick',
-      format_int(job.tick)
+      format_int(job.tick),
+      'zone',
+      record.zone or 'UTC'
     )
     if state == 'scheduled' then
       set_wait(job.key, '0', 'hooks')
