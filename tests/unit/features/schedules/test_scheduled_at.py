@@ -76,7 +76,7 @@ def test_row_without_a_zone_takes_that_of_its_schedule(reports: Reports) -> None
     (job,) = reports.test.enqueued()
     connector = state_of(reports.test.app).session.sync.connector()
     assert isinstance(connector, MemorySyncConnector)
-    assert connector._server.execute(b"HDEL", QueueKeys("default").job(job.job_id), b"zone") == 1
+    assert connector._server.command((b"HDEL", QueueKeys("default").job(job.job_id), b"zone")) == 1
     assert reports.run_after(days=1) == [NIGHTS[0], NIGHTS[0], NIGHTS[1]]
 
 
