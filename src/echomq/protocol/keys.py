@@ -227,6 +227,7 @@ class QueueKeys:
         "flow_outbox",
         "fresh_next",
         "gate_lanes",
+        "gate_pauses",
         "gate_rules",
         "gates",
         "group_active",
@@ -308,6 +309,7 @@ class QueueKeys:
         self.group_pauses: bytes = base + b"gpauses"
         self.gates: bytes = base + b"gates"
         self.gate_lanes: bytes = base + b"gate_lanes"
+        self.gate_pauses: bytes = base + b"gate_pauses"
         self.gate_rules: bytes = base + b"gate_rules"
         self.throttled: bytes = base + b"throttled"
         self.bucket: bytes = base + b"bucket"

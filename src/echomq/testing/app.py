@@ -24,6 +24,7 @@ from echomq.features.clock_jumps.worker import find_earlier_run
 from echomq.features.schedules.sync import register_schedules
 from echomq.features.task_processes.subprocesses import export_process_index
 from echomq.protocol.clock.calls import rewind_times
+from echomq.protocol.gates.calls import get_gate_pauses
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.schedules.calls import list_schedules, remove_schedule, rewind_schedule
@@ -375,7 +376,9 @@ class MemoryApp(AppUnderTest):
             for name in (SetName.SCHEDULE, SetName.ACTIVE):
                 due += [job.at_ms for job in (await jobs.browse(name, limit=_LOOKAHEAD)).jobs]
             due += [entry.next_at_ms for entry in (await self.app.aschedules(queue).list(limit=_LOOKAHEAD)).schedules]
-            due += [(await shard.get_limits()).next_start_ms for shard in await jobs.shards()]
+            for shard in await jobs.shards():
+                paused = await state_of(self.app).backend.aio.runner.run(get_gate_pauses(shard.keys, limit=1))
+                due += [(await shard.get_limits()).next_start_ms, *(each.pause.until_ms for each in paused.limiters)]
         now_ms = self.clock.unix_ms()
         return min((at_ms for at_ms in due if at_ms is not None and at_ms > now_ms), default=end_ms)
 

@@ -72,6 +72,7 @@ FIXED_KEYS = {
     "throttled": b"throttled",
     "gates": b"gates",
     "gate_lanes": b"gate_lanes",
+    "gate_pauses": b"gate_pauses",
     "gate_rules": b"gate_rules",
     "bucket": b"bucket",
 }

@@ -44,12 +44,12 @@ QUEUE_KEY_TYPES: Final = _by_name(
         pending active schedule dead dead:cancelled cancelled g: lanes share:line share:idle gpauses throttled
         gates gate_lanes gate:holders: gate:waiting: gate:share: gate:line: unique schedules repeat moves expiries
         workflows workflows:due workflows:busy workflows:targets outputs outputs:written tags tags:due tags:done
-        schedules_unfired
+        schedules_unfired gate_pauses
     """,
     hash="""
         meta metrics:completed metrics:failed metrics:cancelled glimit gactive gweight gdefaults grate gpaused_by share
         gate_rules backlog gbacklog schedules: repeat: workflow: workflows:sent workflows:received outputs:sizes
-        control: series: results cancelled: clock retention lua_only
+        control: series: results cancelled: clock retention lua_only gate_pause_info
     """,
     list="""
         ring wake wake: history results: workflows:dispatch: flow:outbox flow:rejected notices:ticks notices:discards
@@ -95,7 +95,7 @@ _FORMATS: Final[Mapping[str, Mapping[bytes | None, bytes]]] = {
 # Keys that can hold limits which the application declares in code, and which a worker can store again.
 _DECLARED: Final = "meta glimit gweight gdefaults grate backlog gbacklog"
 # Keys that hold jobs back. Deleting one would let those jobs start, so the queue is paused during the cure.
-_NEEDS_PAUSE: Final = "paused glimit gdefaults grate gpauses gate_rules gate:line:"
+_NEEDS_PAUSE: Final = "paused glimit gdefaults grate gpauses gate_rules gate_pauses gate:line:"
 # The steps of all cures, in the order in which the operator should do them. Each step is a pair: the entries whose cure
 # includes the step (None for every key), and the instruction to print.
 _STEPS: Final = (
@@ -107,7 +107,7 @@ _STEPS: Final = (
     (_DECLARED, "If the code declares limits, mark them as not stored, on the server: HDEL {meta} declared"),
     (_DECLARED, "Start or restart one worker. It stores every declared limit, even one that an operator has changed"),
     (
-        "meta paused glimit gweight gdefaults grate gpauses gate_rules backlog gbacklog retention",
+        "meta paused glimit gweight gdefaults grate gpauses gate_rules gate_pauses backlog gbacklog retention",
         "The settings that an operator had stored in it are lost. Set them again",
     ),
     (

@@ -29,6 +29,7 @@ from echomq.engine.worker.job import ActiveJob, Attachment, QueueResources
 from echomq.errors import ValidationError
 from echomq.features.limits.admission import JobLimiters, LimiterClient
 from echomq.features.limits.options import BY_NAME_ERROR, BY_NAME_HINT
+from echomq.protocol import Completion
 from echomq.protocol.gates.records import Admitted, EndedAttempt, Refused
 from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import StoredJob
@@ -120,7 +121,10 @@ class LimitedAttempt(Attachment):
     def after_ack(self, job: ActiveJob, action: AckAction) -> None:
         """Report the worker time, and unblock the jobs that follow."""
         used_ms = round(job.worker_time * 1000) if job.has_started else None
-        self._checker.client.record_ack(EndedAttempt(job.job_id, job.lane, used_ms), self.limiters, action)
+        # A durable task can take days to complete, so reaching one of its waits counts as a success too.
+        has_passed = type(action) is Completion or (type(action) is DeferAction and action.wait is not None)
+        ended = EndedAttempt(job.job_id, job.lane, used_ms, job.token if has_passed else None)
+        self._checker.client.record_ack(ended, self.limiters, action)
 
 
 def record_burial(client: LimiterClient, job: ActiveJob) -> None:

@@ -21,10 +21,11 @@
 -- These sorted sets are scored by time. `expiries` is first, because later sets depend on its buckets and pauses.
 --   expiries    keys by when to delete them, including the token buckets of rate limits, and timed pauses
 --   throttled   lanes by when their limits let them start a job
+--   gate_pauses the paused keys of limits, by the end of the pause
 --   gates       the limits of tasks, by their next check
 --   unique      unique keys by their next check
 --   schedule    delayed jobs by due time
-local SETS = { 'expiries', 'throttled', 'gates', 'unique', 'schedule' }
+local SETS = { 'expiries', 'throttled', 'gate_pauses', 'gates', 'unique', 'schedule' }
 local TOLERANCE_MS = 10000
 local EXPIRY_MARGIN_MS = 1000 -- How long a key is kept after its bucket is full or its pause has ended.
 local GATE_CHECK_MS = 65000 -- open_gates plans a check up to a minute ahead, plus the length of a reservation.
@@ -46,6 +47,7 @@ end
 --@use read_wait
 --@use hold_until
 --@use idle_score
+--@use read_gate_pause
 --@use count_before
 --@use load_lane_limits
 --@use read_key
@@ -111,9 +113,20 @@ rewind.throttled = function(group, score)
   return rewound(throttle and throttle.opens_at() - now or 0, score)
 end
 
+rewind.gate_pauses = function(name, score)
+  local time = rewound(read_gate_pause(base, name).duration, score)
+  if time then
+    call('ZADD', base .. 'gates', 'XX', 0, name)
+  end
+  return time
+end
+
 -- A gate corrects its own quotas and reservations when it is checked, so it is enough to make that check due. The score
 -- of an idle gate can be ahead for a good reason, so the reply does not count gates.
-rewind.gates = function(_, score)
+rewind.gates = function(name, score)
+  if tonumber(call('ZSCORE', base .. 'gate_pauses', name) or '') == score then -- It is due when its pause ends.
+    return nil
+  end
   local is_idle = score >= idle_score(0)
   local checked_at = score - (is_idle and idle_score(0) or GATE_CHECK_MS)
   return rewound(0, checked_at)
@@ -154,6 +167,7 @@ for _, key in ipairs({ base .. 'gpauses', unpack(set_keys) }) do
   read_key('ZCARD', key) -- type check
 end
 read_key('HLEN', base .. 'meta') -- type check
+read_key('HLEN', base .. 'gate_pause_info') -- type check
 local rules = cursor == '' and read_key('HGETALL', base .. 'gate_rules') or {}
 
 -- This key never exists. A deletion is allowed at maxmemory, and so is every write after the first.
@@ -168,7 +182,7 @@ for i = 1, #rules, 2 do
 end
 
 -- The cursor is `<index in SETS> <score> <member>` of the last entry that was examined.
-local first_set, after_score, after_member = string.match(cursor, '^([1-5]) ([%d.e+]+) (.*)$')
+local first_set, after_score, after_member = string.match(cursor, '^([1-6]) ([%d.e+]+) (.*)$')
 local count = 0
 for index = tonumber(first_set or '1'), #SETS do
   local name, set_key = SETS[index], set_keys[index]

@@ -31,6 +31,9 @@
 -- A job that the operator's limit refuses keeps a reservation at its declared gate, so that the two gates do not pass
 -- jobs back and forth. A job that is refused because its task is paused keeps no reservation.
 --
+-- A gate that is [paused](gates.md#pauses) refuses every job. After the pause, it admits one job at a time, the *probe*,
+-- until `advance_gates` reports that the probe has succeeded.
+--
 -- `late` reports that the producer and the worker disagree. It is 1 if the job was enqueued without its ordered gate,
 -- and has only now joined the line. It is 2 if the job was enqueued for another gate, and either name has a key that
 -- [encryption has hashed](encryption.md#hashed-keys).
@@ -91,6 +94,10 @@ local function has_room(each)
   local is_reserved = expiry ~= nil or unblocked_by == each.name or unblocked_by == task
   local reserved_ahead = is_reserved and 0 or each.reserved
 
+  if each.pause and (each.is_key_paused or reserved_ahead > 0 or (each.probe or id) ~= id) then
+    return false
+  end
+
   local is_next
   if each.is_ordered then
     local is_line_empty = not each.head and #each.finished < MAX_HEAD_SEARCH
@@ -141,6 +148,11 @@ set_wait(job_key)
 if declared then
   declare_rule(gate_rules_key, rule_name, rule, stored_rule, now)
   call('HSET', job_key, 'gate', gate)
+  if declared.pause and not refused_by then
+    --@use write_gate_pause
+    declared.pause.probe = id .. ' ' .. token
+    write_gate_pause(base, gate, declared.pause)
+  end
   if declared.is_ordered then
     local place = call('ZSCORE', declared.line, id)
     if not place then
@@ -158,7 +170,7 @@ for _, each in ipairs({ declared or false, operator }) do
   if each then
     call('ZREM', each.holders, id)
     call('ZADD', gates_key, format_int(now + RESERVATION_MS), each.name)
-    if not refused_by and each.concurrency then
+    if not refused_by and (each.concurrency or each.pause) then
       call('ZADD', each.holders, 0, id)
     elseif keeps_reservation and each == declared then
       call('ZADD', each.holders, format_int(now + RESERVATION_MS), id)

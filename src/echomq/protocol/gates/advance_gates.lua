@@ -7,6 +7,7 @@
 --   {id}       a job whose attempt has ended and that gives up any slot reserved for it there, or empty
 --   {group}    the lane of that job, or empty
 --   {used_ms}  the worker time of the attempt, which [its lane is charged](gates.md#lanes), or empty if it has not run
+--   {passed}   the attempt's fencing token if it has succeeded, or empty; a [probe](gates.md#pauses) then ends its pause
 -- Reply:
 --   `[released, due_in_ms, more, has_gates]`: `due_in_ms` is when a job that waits for a rate limit is due, or -1
 --   `WRONGTYPE`: a key of the queue has the wrong type
@@ -39,9 +40,10 @@ local function add_attempt(name, attempt)
 end
 
 for pos = more_args_at, #ARGV, more_args_width do
-  local id, group, used_ms = unpack(ARGV, pos + 1, pos + 3)
+  local id, group, used_ms, passed = unpack(ARGV, pos + 1, pos + 4)
   local attempt = {
     id = id,
+    passed = passed,
     group = group ~= '' and group,
     used_ms = used_ms ~= '' and parse_int('used_ms', used_ms, 0),
   }

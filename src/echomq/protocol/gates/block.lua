@@ -27,7 +27,7 @@
 --@use load_attempt
 --@use end_lease
 --@use parse_counter
---@use add_waiting
+--@use block_job
 --@use bad_counter_message
 --@use format_int
 --@use load_lane
@@ -36,8 +36,6 @@
 --@use parse_int
 --@use load_queue_throttle
 --@use return_permit
---@use count_waiting
---@use lane_score
 --@use split_rule
 --@use defer_job
 --@use push_wakeups
@@ -91,13 +89,9 @@ call(
 if is_due then
   defer_job(base_key, id, 0, job.attempts, 'delay')
 else
-  defer_job(base_key, id, nil, job.attempts, 'blocked', gate)
   -- Both modes, `block` and `skip`, mean that the gate runs its jobs in order.
   local mode = select(3, split_rule(rule))
-  count_waiting(base_key, gate, add_waiting(base_key, gate, id, job, mode == 'block' or mode == 'skip'))
-  if job.group then
-    redis.pcall('ZADD', base_key .. 'gate_lanes', lane_score(job.group), id)
-  end
+  block_job(base_key, gate, id, job, mode == 'block' or mode == 'skip')
 end
 -- The score 0 makes the next sweep check the gate, in case the worker dies before its `advance_gates`.
 call('ZADD', gates_key, 0, gate)

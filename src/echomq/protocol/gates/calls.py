@@ -38,8 +38,11 @@ from echomq.protocol.gates.records import (
     Blocker,
     EndedAttempt,
     LimiterMode,
+    LimiterPause,
     LimiterRule,
     LimitersAdvanced,
+    PausedLimiter,
+    PausedLimiters,
     Quota,
     Refused,
     StoredRule,
@@ -48,7 +51,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_gate, check_lane
 from echomq.protocol.limits.records import KEEP, Keep, RateLimit
 from echomq.protocol.records import Gone, Stale, Token
-from echomq.protocol.validation import check_token
+from echomq.protocol.validation import MAX_PAUSE_MS, check_token
 
 MAX_LIMITERS_PER_CALL: Final = 100
 
@@ -151,11 +154,38 @@ def block(
     )
 
 
+BLOCK_AND_PAUSE = Transition(
+    name="block_and_pause",
+    keys=("job", "active", "schedule", "gates", "base"),
+    args=("id", "token", "duration_ms", "alone_ms"),
+    optional_args=1,
+    idempotent=True,
+)
+
+
+def block_and_pause(
+    keys: QueueKeys, job_id: JobId, token: Token, *, duration_ms: int, alone_ms: int | None = None
+) -> Call[Delayed | Gone | Stale]:
+    """Pause the limiter that has admitted a job, and make the job wait there without counting the attempt.
+
+    With `alone_ms`, the job waits that long instead of keeping its place. It then only pauses the limiter if it was the
+    first job after a pause. Safe to retry: the second call returns `Stale`.
+    """
+    optional = () if alone_ms is None else (check_number("alone_ms", alone_ms, maximum=MAX_PAUSE_MS),)
+    args = (job_id, check_token(token), _check_pause(duration_ms), *optional)
+    decode = status_decoder(job_id, {b"delayed": Delayed, b"gone": Gone, b"stale": Stale})
+    return BLOCK_AND_PAUSE.for_job(keys, job_id, args, decode)
+
+
+def _check_pause(duration_ms: int) -> int:
+    return check_number("duration_ms", duration_ms, minimum=1, maximum=MAX_PAUSE_MS)
+
+
 ADVANCE_GATES = Transition(
     name="advance_gates",
     keys=("base",),
     args=(),
-    more_args=("gate", "id", "group", "used_ms"),
+    more_args=("gate", "id", "group", "used_ms", "passed"),
     idempotent=True,
     effect="maintenance",
 )
@@ -179,6 +209,7 @@ def advance_gates(
     for limiter, ended in limiters:
         args += check_gate(limiter) if limiter else b"", ended.job_id if ended else b""
         args += ((ended.lane or "").encode(), ended.used_ms) if ended and ended.used_ms is not None else (b"", b"")
+        args.append(check_token(ended.passed) if ended and ended.passed else b"")
     return ADVANCE_GATES.for_queue(keys, args, _decode_advanced)
 
 
@@ -260,6 +291,76 @@ def _decode_rule(reply: Reply) -> StoredRule:
     raise MalformedReplyError
 
 
+PAUSE_GATE = Transition(
+    name="pause_gate", keys=("gates", "base"), args=("gate", "duration_ms"), idempotent=True, registry="adds"
+)
+
+
+def pause_gate(keys: QueueKeys, limiter: str, *, duration_ms: int | None) -> Call[LimiterPause]:
+    """Pause the limiter of a declared limit, and return the pause in force, which may be an earlier and longer one.
+
+    If `duration_ms` is None, the pause lasts until `resume_gate`. Safe to retry, although that restarts the duration.
+    """
+    args = (check_gate(limiter), b"" if duration_ms is None else _check_pause(duration_ms))
+    return PAUSE_GATE.for_queue(keys, args, _decode_pause)
+
+
+def _decode_pause(reply: Reply) -> LimiterPause:
+    match reply:
+        case [until_ms, paused_by]:
+            return LimiterPause(decode_optional_int(until_ms), _decode_optional_id(paused_by))
+    raise MalformedReplyError
+
+
+def _decode_optional_id(reply: Reply) -> JobId | None:
+    return None if reply == b"" else decode_job_id(reply)
+
+
+RESUME_GATE = Transition(name="resume_gate", keys=("base",), args=("gate",), idempotent=True)
+
+
+def resume_gate(keys: QueueKeys, limiter: str) -> Call[bool]:
+    """End the pause of a limiter, and return whether it had one. One job then tries first. Safe to retry."""
+    return RESUME_GATE.for_queue(keys, (check_gate(limiter),), fixed_decoder((0, False), (1, True)))
+
+
+GET_GATE_PAUSES = Transition(
+    name="get_gate_pauses",
+    keys=("gate_pauses", "base"),
+    args=("limit", "after_end", "after_gate", "gate"),
+    idempotent=True,
+    effect="read",
+)
+
+
+def get_gate_pauses(
+    keys: QueueKeys, *, limit: int = 100, after: tuple[int | None, str] | None = None, limiter: str | None = None
+) -> Call[PausedLimiters]:
+    """List the paused limiters by the end of their pause and then by name, or only `limiter`. Read-only."""
+    after_end, after_name = after or (None, None)
+    args = (
+        check_number("limit", limit, minimum=1, maximum=1000),
+        b"" if after_end is None else check_number("after", after_end),
+        *(b"" if name is None else check_gate(name) for name in (after_name, limiter)),
+    )
+    return GET_GATE_PAUSES.for_queue(keys, args, _decode_paused_limiters)
+
+
+def _decode_paused_limiters(reply: Reply) -> PausedLimiters:
+    match reply:
+        case [int(total), 0 | 1 as more, entries]:
+            page = decode_list(_decode_paused_limiter, entries)
+            return PausedLimiters(total, page, (page[-1].pause.until_ms, page[-1].limiter) if more and page else None)
+    raise MalformedReplyError
+
+
+def _decode_paused_limiter(reply: Reply) -> PausedLimiter:
+    match reply:
+        case [limiter, pause, int(waiting), sample]:
+            return PausedLimiter(decode_text(limiter), _decode_pause(pause), waiting, _decode_optional_id(sample))
+    raise MalformedReplyError
+
+
 GET_BLOCKER = Transition(name="get_blocker", keys=("job", "base"), args=("id",), idempotent=True, effect="read")
 
 
@@ -272,17 +373,18 @@ def _decode_blocker(reply: Reply) -> Blocker | None:
     match reply:
         case []:
             return None
-        case [limiter, slots, opens_at, head, state, bytes(quota), fits_at, paced_until]:
-            first = None if head == b"" else decode_job_id(head)
+        case [limiter, slots, opens_at, head, state, bytes(quota), fits_at, paced_until, pause, probe]:
             limits = decode_optional_int(slots), decode_optional_int(opens_at)
             return Blocker(
                 decode_text(limiter),
                 *limits,
-                first,
+                _decode_optional_id(head),
                 is_head_dead=state == b"dead",
                 quota=_decode_quota(quota) if quota else None,
                 fits_at_ms=decode_optional_int(fits_at),
                 paced_until_ms=decode_optional_int(paced_until),
+                pause=None if pause == b"" else _decode_pause(pause),
+                probe=_decode_optional_id(probe),
             )
     raise MalformedReplyError
 

@@ -6,7 +6,7 @@
 -- Args:
 --   id    job id
 -- Reply:
---   `[gate, slots, opens_at, head, head_state, quota, fits_at, paced_until]`: values that do not apply are empty
+--   `[gate, slots, opens_at, head, head_state, quota, fits_at, paced_until, pause, probe]`: values that do not apply are empty
 --   `[]`: the job does not wait at a gate
 --   `WRONGTYPE`: a key has the wrong type
 --
@@ -21,10 +21,14 @@
 -- for this job and the jobs with a reservation, and `fits_at` is the earliest time for that. A quota may be spread over
 -- its period, which is its [pace](gates.md#pace). If the job waits for the pace, `paced_until` is the end of the period
 -- over which the rest of the quota is released.
+--
+-- `pause` is the gate's [pause](gates.md#pauses), as in `get_gate_pauses`. Once the pause has ended, `probe` is the
+-- running job that tries first.
 --@use read_row
 --@use now_ms
 --@use load_gate
 --@use wait_gate
+--@use describe_gate_pause
 
 local job, rejection = read_row(job_key, 'wait')
 if not job then
@@ -46,4 +50,6 @@ end
 local slots = is_full and gate.concurrency or ''
 local opens_at = gate.throttle and gate.throttle.refill_at() or ''
 local head_state = head and redis.call('HGET', base_key .. 'job:' .. head, 'state') or ''
-return { name, slots, opens_at, head or '', head_state, quota or '', quota and fits_at or '', paced_until or '' }
+fits_at = quota and fits_at or ''
+local pause, probe = gate.is_key_paused and describe_gate_pause(gate.pause) or '', gate.probe or ''
+return { name, slots, opens_at, head or '', head_state, quota or '', fits_at, paced_until or '', pause, probe }

@@ -12,6 +12,7 @@ from msgspec import Struct
 from echomq._utils.text import format_rate
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits.records import RateLimit
+from echomq.protocol.records import Token
 
 MAX_LIMITER_CONCURRENCY: Final = 1_000
 """The highest concurrency of a limiter, because a single script call checks all of its running jobs."""
@@ -88,11 +89,17 @@ class Refused(Struct, frozen=True):
 
 
 class EndedAttempt(Struct, frozen=True):
-    """An attempt to report to `advance_gates`. `used_ms` is its worker time, or None if it has not run."""
+    """An attempt to report to `advance_gates`.
+
+    Attributes:
+        used_ms: The attempt's worker time, or None if it has not run.
+        passed: The attempt's token if it has succeeded. If it was the first after a pause, the other jobs follow.
+    """
 
     job_id: JobId
     lane: str | None = None
     used_ms: int | None = None
+    passed: Token | None = None
 
 
 class LimitersAdvanced(Struct, frozen=True):
@@ -111,6 +118,45 @@ class LimitersAdvanced(Struct, frozen=True):
     has_limiters: bool
 
 
+class LimiterPause(Struct, frozen=True):
+    """The pause of one limiter, such as one key of a limit.
+
+    Attributes:
+        until_ms: The end of the pause, or None if it lasts until the limiter is resumed.
+        paused_by: The job that has asked for the pause by raising `RateLimited`, or None if an operator has.
+    """
+
+    until_ms: int | None
+    paused_by: JobId | None = None
+
+
+class PausedLimiter(Struct, frozen=True):
+    """A limiter whose pause is in force.
+
+    Attributes:
+        waiting: The number of jobs that it blocks.
+        sample: One of its jobs, if it knows of any. That job's arguments have the key, of which the name has a hash.
+    """
+
+    limiter: str
+    pause: LimiterPause
+    waiting: int
+    sample: JobId | None
+
+
+class PausedLimiters(Struct, frozen=True):
+    """A page of paused limiters.
+
+    Attributes:
+        total: The number of paused limiters on all pages.
+        after: The cursor for the next page, or None on the last page.
+    """
+
+    total: int
+    limiters: list[PausedLimiter]
+    after: tuple[int | None, str] | None = None
+
+
 class Blocker(Struct, frozen=True):
     """Why a limiter does not let a job start. A field is None unless it is one of the reasons.
 
@@ -125,6 +171,8 @@ class Blocker(Struct, frozen=True):
         fits_at_ms: The earliest time at which that quota has room.
         paced_until_ms: When lanes can compete, a quota is released gradually over its period. If the job waits for that
             release, this is the end of the period.
+        pause: The limiter's own pause.
+        probe: The running job that tries first after a pause.
     """
 
     limiter: str
@@ -135,6 +183,8 @@ class Blocker(Struct, frozen=True):
     quota: Quota | None = None
     fits_at_ms: int | None = None
     paced_until_ms: int | None = None
+    pause: LimiterPause | None = None
+    probe: JobId | None = None
 
 
 class BlockedJobs(Struct, frozen=True):

@@ -18,11 +18,15 @@
 --
 -- Workers pass the *rules*, the settings of the limits, that their code *declares*. A rule that no worker has declared
 -- for a minute is deleted, which frees the jobs that it blocks.
+--
+-- A paused gate is not checked before its [pause](gates.md#pauses) ends. Up to 100 pauses that ended a day ago are
+-- deleted, unless their gates have jobs.
 --@use now_ms
 --@use check_rule
 --@use declare_rule
 --@use open_gates
 --@use read_key
+local ENDED_PAUSE_KEPT_MS = 86400000
 
 local call, now = redis.call, now_ms()
 if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
@@ -59,7 +63,17 @@ for i, name in ipairs(names) do
   -- Use the rule that is about to be stored. The gates `mail:<key>` share the rule `mail:`.
   gates[i] = load_gate(base_key, name, now, new_rules[string.match(name, '^[^:]*:?')])
 end
+local old_pauses =
+  read_key('ZRANGE', base_key .. 'gate_pauses', '-inf', now - ENDED_PAUSE_KEPT_MS, 'BYSCORE', 'LIMIT', 0, 100)
+if old_pauses[1] then
+  read_key('HLEN', base_key .. 'gate_pause_info') -- type check
+end
 
+for _, name in ipairs(old_pauses) do
+  --@use write_gate_pause
+  local pause = call('ZSCORE', gates_key, name) and read_gate_pause(base_key, name)
+  write_gate_pause(base_key, name, pause and { ends_at = now, duration = 0, by = pause.by, probe = pause.probe })
+end
 for i = 1, #stored, 2 do
   local name = stored[i]
   if new_rules[name] then
@@ -67,7 +81,7 @@ for i = 1, #stored, 2 do
   end
 end
 local released, due_in_ms, more, has_gates = unpack(open_gates(base_key, gates, {}, now))
-more = #names == 100 and 1 or more
+more = (#names == 100 or #old_pauses == 100) and 1 or more
 -- No gate has jobs, so delete everything but the rules. This also resets counts that a corrupt key has left wrong.
 if has_gates == 0 then
   call('DEL', base_key .. 'gate_lanes')

@@ -194,6 +194,9 @@ class _Shard(Struct, frozen=True):
             return LeftReason.STALLED
         if blocker.is_head_dead:
             return LeftReason.BEHIND_DEAD_JOB
+        if blocker.pause is not None:
+            until_ms = blocker.pause.until_ms
+            return LeftReason.PAUSED if until_ms is None else self._until(f"a pause of {name}", until_ms)
         if self._has_long_pace(blocker):
             return LeftReason.LIMITED
         if until_ms := max(blocker.opens_at_ms or 0, blocker.fits_at_ms or 0):
@@ -202,7 +205,7 @@ class _Shard(Struct, frozen=True):
                 return cause
         if blocker.head is not None:
             return await self._explain_head(blocker.head, blocker.limiter, name)
-        return self._until_job_ends(name) if blocker.concurrency else LeftReason.STALLED
+        return self._until_job_ends(name) if blocker.concurrency or blocker.probe else LeftReason.STALLED
 
     async def _explain_head(self, head: JobId, limiter: str, name: str) -> _Cause:
         """Explain the jobs that wait behind `head`, the first unfinished job of a key whose jobs run in order.

@@ -9,7 +9,7 @@
 -- reservation, or to 0 if it runs. An ordered gate has a *line* of jobs, of which only the first, the *head*, may
 -- start. A *quota* limits the jobs, or their total cost, in a period. load_gate describes all fields of a gate.
 --
--- `ended` maps a gate to its ended attempts: `id`, and `group` and `used_ms` if it ran. Call check_gate_keys and load
+-- `ended` maps a gate to its ended attempts, with the arguments of `advance_gates`. Call check_gate_keys and load
 -- the gates before the first write. At most 1000 entries of `waiting` are examined.
 --@use load_gate
 --@use add_waiting
@@ -82,10 +82,13 @@ local function open_gates(base, gates, ended, now)
 
   -- Return how many more jobs may be unblocked. A gate without a rule always has room for another job.
   local function room(gate)
-    if gate.has_no_rule then
+    if gate.is_key_paused then
+      return 0
+    elseif gate.has_no_rule then
       return 1
     end
     local slots = gate.is_paused and 0 or (gate.concurrency or 1000) - gate.running
+    slots = gate.pause and math.min(slots, gate.probe and 0 or 1) or slots -- After a pause, one job tries first.
     slots = gate.quotas and math.min(slots, MAX_QUOTA_RESERVATIONS) or slots
     -- If the rate limit has no permit left, one job is still unblocked, and scheduled for the next permit.
     return math.min(slots, gate.throttle and math.max(gate.throttle.left, 1) or slots) - gate.reserved
@@ -160,6 +163,8 @@ local function open_gates(base, gates, ended, now)
   local function next_check_score(gate, score_if_idle)
     if call('EXISTS', gate.holders, gate.waiting, gate.line) == 0 then
       return nil
+    elseif gate.is_key_paused and gate.has_waiting then
+      return gate.pause.ends_at
     end
     local time = score_if_idle
     -- A worker that does not know the limit may run the head without advancing the gate, so check soon afterwards.
@@ -196,6 +201,11 @@ local function open_gates(base, gates, ended, now)
       if attempt.used_ms then
         settle_turn(base, gate, attempt.group, attempt.used_ms)
       end
+      if gate.pause and gate.pause.probe == id .. ' ' .. attempt.passed then
+        --@use write_gate_pause
+        write_gate_pause(base, name, nil)
+        gate.pause, gate.is_key_paused, gate.probe = nil, nil, nil
+      end
       if (gate.expiries[id] or 0) > 0 and not call('ZSCORE', base .. 'active', id) then
         forget_holder(gate, id)
         gate.stale[#gate.stale + 1] = id
@@ -209,7 +219,7 @@ local function open_gates(base, gates, ended, now)
       call('DEL', gate.share)
     end
     if time then
-      call('ZADD', gates_key, format_int(time), name)
+      call('ZADD', gates_key, time == math.huge and 'inf' or format_int(time), name)
     end
     has_more = has_more or time == 0
   end

@@ -9,6 +9,9 @@
 --   holders, waiting, line   the keys of those sets
 --   share      the key that says which lane (group of jobs) has the next turn; see add_waiting
 --   concurrency, throttle, quotas, is_paused, is_ordered   the gate's rule, unless `has_no_rule` is true
+--   pause      the gate's own pause, which may have ended; see read_gate_pause
+--   is_key_paused   whether that pause is in force, whereas `is_paused` is an operator's pause of the whole task
+--   probe      the id of the running job that tries first after that pause
 --   running, reserved   the numbers of valid holders of each kind
 --   expiries   the score of each valid holder by id: 0 if it is running, or else the end of its reservation
 --   stale      the ids of the holders that are no longer valid
@@ -22,6 +25,7 @@
 --@use load_quotas
 --@use parse_counter
 --@use read_fields
+--@use read_gate_pause
 --@use read_wait
 --@use is_blocked_score
 --@use read_key
@@ -130,6 +134,11 @@ local function load_gate(base, name, now, rule)
     else
       gate.stale[#gate.stale + 1] = id
     end
+  end
+  gate.pause = read_gate_pause(base, name)
+  if gate.pause then
+    local probe = string.match(gate.pause.probe, '^%S*')
+    gate.is_key_paused, gate.probe = gate.pause.ends_at > now, gate.expiries[probe] == 0 and probe or nil
   end
   return gate
 end

@@ -6,7 +6,8 @@
 -- the script. The *line* of a gate is the sorted set of its jobs that must run in order. The first rule that applies
 -- picks the name:
 --
---   1. The name is in use: it has a running job, a token bucket, a used quota, or a line whose last job has started.
+--   1. The name is in use: it has a running job, a token bucket, a used quota, a pause, or a line whose last job has
+--      started.
 --   2. The name's line has the newest job. The other line can only have dead jobs that were retried.
 --   3. Other jobs wait under the name, and job `id` has no slot reserved, so it must not pass them.
 --   4. The name is the preferred one. Blocked jobs move to it when they next ask to start.
@@ -25,7 +26,7 @@ local function pick_gate(base, gate, id)
     local last = tonumber((try_read('ZRANGE', base .. 'gate:line:' .. name, -1, -1, 'WITHSCORES') or {})[2] or 0)
     local is_running = (try_read('ZCOUNT', holders .. name, 0, 0) or 0) > 0
     local is_charged = try_read('GET', base .. 'gate:bucket:' .. name) or try_read('GET', base .. 'gate:quota:' .. name)
-    if last < 0 or is_running or is_charged then
+    if last < 0 or is_running or is_charged or try_read('ZSCORE', base .. 'gate_pauses', name) then
       return math.huge
     end
     local has_jobs_ahead = not is_holder and redis.call('EXISTS', holders .. name, base .. 'gate:waiting:' .. name) > 0
