@@ -35,6 +35,7 @@ PUBLIC = (
 MEMBERS = {
     "aio": "sync",
     "aapply": "apply",
+    "acount": "count",
     "anow_ms": "now_ms",
     "aon_wait": "on_wait",
     "aon_write": "on_write",

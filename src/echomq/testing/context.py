@@ -5,7 +5,7 @@ them on the `FakeJob`. A *step* is a named part of a task whose result is saved,
 again. An *undo* is the function that reverses a step if the job fails.
 """
 
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -17,14 +17,14 @@ import msgspec
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.app import EchoMQ
 from echomq.engine.session.waits import AsyncWaits
-from echomq.engine.tasks.context import Context, Signal, StepRunner
+from echomq.engine.tasks.context import Context, Loop, Signal, StepRunner
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.progress import ProgressReports
 from echomq.engine.tasks.retry import Fail, Retry
 from echomq.engine.tasks.status import decode_progress_data
 from echomq.errors import InvalidOptionError, StepFailedError
 from echomq.features.output.chunks import cut_log_line, decode_chunk_value, encode_chunk_value
-from echomq.features.steps.iteration import check_iterable
+from echomq.features.steps.iteration import check_item, check_iterable
 from echomq.features.workflows.builder import Workflow, build_graph
 from echomq.protocol.ids import JobId
 from echomq.protocol.output.records import LOG
@@ -240,10 +240,12 @@ class _FakeSteps:
         self.job.workflows.append(workflow)
         return self.step(name, reject)
 
-    def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None) -> Iterator[object]:
-        check_iterable(items, key)
-        self.claim(name)
-        yield from items
+    def iterate(self, loop: Loop) -> Iterator[object]:
+        check_iterable(loop)
+        self.claim(loop.name)
+        for item in loop.items:
+            check_item(item, loop)
+            yield item
 
     def claim(self, name: str) -> None:
         """Mark a step name as used in this attempt, and fail the job if it was used before."""
@@ -278,8 +280,9 @@ class _AsyncSteps:
             result = None if name in self._steps.job.steps else await AsyncWaits.call_step(function)
         return self._steps.step(name, lambda: result, options)
 
-    async def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None) -> AsyncIterator[object]:
-        check_iterable(items, key)
-        self._steps.claim(name)
-        for item in items if isinstance(items, Sequence) else [row async for row in items]:
+    async def iterate(self, loop: Loop) -> AsyncIterator[object]:
+        check_iterable(loop)
+        self._steps.claim(loop.name)
+        async for item in AsyncWaits.iterate(loop.items):
+            check_item(item, loop)
             yield item

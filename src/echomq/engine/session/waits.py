@@ -8,9 +8,10 @@ echomq's synchronous modules are generated from their async versions: `x_sync.py
 import asyncio
 import inspect
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
@@ -46,6 +47,14 @@ class SyncWaits:
     def call_step(function: Callable[[], Any]) -> Any:
         """Call the function that a task has passed to `ctx.step`, and allow it to be interrupted."""
         return interruptible(function, keeps_result=True)()  # A step that has finished must not run again.
+
+    @staticmethod
+    def iterate(items: Iterable[T]) -> Iterator[T]:
+        """Yield the items that a task has passed to `ctx.iterate`, and allow their source to be interrupted."""
+        end: Any = object()
+        advance = interruptible(partial(next, interruptible(iter)(items), end))
+        while (item := advance()) is not end:
+            yield item
 
     @staticmethod
     def call_and_await(function: Callable[[], Any]) -> Any:
@@ -103,6 +112,16 @@ class AsyncWaits:
         return await result if inspect.isawaitable(result) else result
 
     call_and_await = call_step
+
+    @staticmethod
+    async def iterate(items: Iterable[T] | AsyncIterable[T]) -> AsyncIterator[T]:
+        """See `SyncWaits.iterate`. The source may be async."""
+        if isinstance(items, AsyncIterable):
+            async for item in items:
+                yield item
+        else:
+            for item in items:
+                yield item
 
     @staticmethod
     async def ignore_cancellation(function: Callable[[], Coroutine[Any, Any, T]], is_ignored: Callable[[], bool]) -> T:

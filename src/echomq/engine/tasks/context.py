@@ -10,7 +10,7 @@ context manager that a worker enters at startup, to provide an object such as a 
 """
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -25,7 +25,7 @@ import msgspec
 from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shielded_iterator
-from echomq._utils.validation import Duration, to_ms, to_unix_ms
+from echomq._utils.validation import Duration, check_number, to_ms, to_unix_ms
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.progress import ProgressReports, to_text
 from echomq.engine.tasks.retry import BackoffOption, Fail, RetryPolicy
@@ -112,6 +112,21 @@ def current_lane() -> str | None:
     return lane if lane is not None and is_lane_name(lane) else None
 
 
+class Loop(msgspec.Struct, frozen=True):
+    """The arguments of a call of `Context.iterate` or `Context.aiterate`.
+
+    Attributes:
+        send_progress: Stores an encoded progress report. It returns an awaitable if the loop `is_async`.
+    """
+
+    name: str
+    items: Any
+    key: Callable[[Any], object] | None
+    total: int | None
+    send_progress: Callable[[bytes], Any]
+    is_async: bool
+
+
 class StepRunner(Protocol):
     """Runs the durable steps of one attempt. `Context` documents them. The asyncio runner returns awaitables.
 
@@ -132,7 +147,7 @@ class StepRunner(Protocol):
     def wait_for(self, name: str, workflow: Any, /) -> Any:
         """Return the workflow's result."""
 
-    def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None, /) -> Any:
+    def iterate(self, loop: Loop, /) -> Any:
         """Return an iterator over the remaining items."""
 
 
@@ -717,29 +732,47 @@ class Context:
         return cast("T", await self._runner_without_undo(self._backend.asteps).wait_for(name, workflow))
 
     @shielded_iterator
-    def iterate(self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None) -> Iterator[T]:
+    def iterate(
+        self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None, total: int | None = None
+    ) -> Iterator[T]:
         """Yield the items that no attempt has finished yet. An item is finished when the loop asks for the next one.
 
         If the worker is shutting down, the attempt ends between two items, and another worker continues.
         A later attempt skips the finished items, and so does not see their results. To collect results, use a plain
         `for` loop that calls `step` for each item instead.
 
+        A range, a Django QuerySet, and a sequence of up to 100,000 items with keys may differ between attempts. Any
+        other iterable is a *stream*, and must yield the finished items again, unchanged and in the same order. If the
+        worker is killed, a stream also repeats the items that finished within 10 ms after its position was last saved.
+
         Args:
             name: The name of this step. See `step`.
-            items: A sequence, or a Django QuerySet, which is read in pages. It may differ between attempts.
-            key: Returns what identifies an item of a sequence. Defaults to its `pk` or `id`, or to the item itself if
-                it is a string, a number, a UUID or a date.
+            items: Any iterable except a set, such as a list, a QuerySet, a `csv.reader` or a generator.
+            key: Returns what identifies an item. In a sequence, the default is the item's `pk` or `id`, or the item
+                itself if it is a string, a number, a UUID or a date. In a stream, the default is the item's whole
+                content, or the primary key of a database model.
+            total: The number of items, including the finished ones, with which the loop reports its progress. Defaults
+                to `len(items)`. Without `total`, the rows of a QuerySet are only counted if it has an order of its own.
 
         Raises:
-            InvalidOptionError: `items` is neither a sequence nor a QuerySet, is a sliced QuerySet, or has an item
-                without a key. Also raised for over 100,000 items, unless `items` is a range or a QuerySet in the order
-                of its primary key.
+            InvalidOptionError: `items` is a set, a sliced QuerySet or an ordered QuerySet of over 100,000 rows, or an
+                item cannot be identified. The job is not retried.
+            Fail: The finished items of a stream have changed. The job is dead even if the task catches this.
         """
-        return cast("Iterator[T]", self._runner_without_undo(self._backend.steps).iterate(name, items, key))
+        loop = Loop(name, items, key, _check_total(total), partial(self._backend.update, self._job), is_async=False)
+        return cast("Iterator[T]", self._runner_without_undo(self._backend.steps).iterate(loop))
 
-    def aiterate(self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None) -> AsyncIterator[T]:
-        """Asynchronous version of `iterate`, for `async for`."""
-        return cast("AsyncIterator[T]", self._runner_without_undo(self._backend.asteps).iterate(name, items, key))
+    def aiterate(
+        self,
+        name: str,
+        items: Iterable[T] | AsyncIterable[T],
+        *,
+        key: Callable[[T], object] | None = None,
+        total: int | None = None,
+    ) -> AsyncIterator[T]:
+        """Asynchronous version of `iterate`, for `async for`. It also takes an asynchronous iterable."""
+        loop = Loop(name, items, key, _check_total(total), partial(self._backend.aupdate, self._job), is_async=True)
+        return cast("AsyncIterator[T]", self._runner_without_undo(self._backend.asteps).iterate(loop))
 
     def record_retry(self, error: BaseException, delay: Duration = 0) -> None:
         """Report that this attempt has failed and that the task has enqueued its own retry, as Celery tasks do.
@@ -786,6 +819,10 @@ def _bind(function: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> C
         example = '`ctx.step("charge", charge, order_id)`, not `ctx.step("charge", charge(order_id))`'
         raise Fail(f"A step takes a name and a function, but got {type(function).__name__}. Write {example}.")
     return partial(function, *args, **kwargs)
+
+
+def _check_total(total: int | None) -> int | None:
+    return None if total is None else check_number("total", total)
 
 
 def _check_undo(undo: object) -> None:

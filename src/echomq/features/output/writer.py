@@ -398,6 +398,11 @@ class OutputWriter(Attachment):
         return None
 
 
+def may_be_open(owner: str, stored_parts: bytes) -> bool:
+    """Return whether earlier attempts may have left parts of a step or an item open."""
+    return _digest(owner.encode(errors="replace")).encode() in stored_parts
+
+
 def _has_value(chunk: bytes) -> bool:
     return bool(chunk) and not chunk.startswith(_RESET_PREFIX)
 

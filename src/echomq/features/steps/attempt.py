@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from echomq.engine.tasks.retry import Backoff, RetryPolicy
+from echomq.engine.tasks.retry import Backoff, RetryPolicy, Snooze
 from echomq.engine.worker.ack.history import RecordedSteps
 from echomq.engine.worker.attempt.outcome import (
     DeferAction,
@@ -104,6 +104,9 @@ class _StepState(RecordedSteps):
         # The task has returned. If it has swallowed the exception that was to end the attempt, raise that again.
         if self.replay is not None and self.replay.interruption is not None and job.is_leased:
             raise self.replay.interruption
+        # The task has left a loop because of a shutdown. Only an exception leads to the write of the loop's position.
+        if self.replay is not None and self.replay.unsaved and job.has_seen_shutdown:
+            raise Snooze(0)
 
     def take_errors(self) -> list[BaseException]:
         return [] if self.replay is None else self.replay.take_errors()
@@ -121,6 +124,11 @@ class StepBackend(ABC):
         self._lock = threading.Lock()
 
     @property
+    def stopping(self) -> bool:
+        """Whether the job has a worker that has been asked to shut down or to drain."""
+        return False
+
+    @property
     def is_draining(self) -> bool:
         """Whether the job has a worker that has stopped taking jobs for good, for whatever reason."""
         return False
@@ -129,13 +137,17 @@ class StepBackend(ABC):
         """Return the synchronous runner of a job's steps."""
         children = partial(self._workflow_backend.children, self.keys, job.job_id)
         request = partial(self.request_journal, job)
-        return sync_steps.SyncStepRunner(self._replay(job), request, children, lambda: self.is_draining)
+        return sync_steps.SyncStepRunner(
+            self._replay(job), request, children, lambda: self.is_draining, lambda: self.stopping
+        )
 
     def asteps(self, job: ActiveJob) -> async_steps.AsyncStepRunner:
         """Return the asynchronous runner of a job's steps."""
         children = partial(self._workflow_backend.achildren, self.keys, job.job_id)
         request = partial(self.arequest_journal, job)
-        return async_steps.AsyncStepRunner(self._replay(job), request, children, lambda: self.is_draining)
+        return async_steps.AsyncStepRunner(
+            self._replay(job), request, children, lambda: self.is_draining, lambda: self.stopping
+        )
 
     def checkpoint(self, job: ActiveJob, data: bytes) -> None:
         """Replace the checkpoint, and stop a cancelled job there. A lost lease only shows in `Context.cancelled`."""

@@ -18,7 +18,8 @@ import asyncio
 import inspect
 import itertools
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final, Literal
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
@@ -47,6 +48,7 @@ from echomq.errors import (
 from echomq.features.output.writer import OutputChange
 from echomq.features.steps.branches import Branches
 from echomq.features.steps.exceptions import FailedCalls
+from echomq.features.steps.identity import InvalidItemsError
 from echomq.features.steps.output import OutputOwners
 from echomq.features.steps.rerun import OriginalSteps, explain_new_step
 from echomq.features.steps.undo import REACH_TIMEOUT_S, StepCall, Undos
@@ -136,6 +138,8 @@ class Replay:
         loader: The step that is loading the journal for the first time.
         interruption: The exception that has ended the attempt. It stands even if the task catches it.
         has_saved_call: Whether any call has had its outcome stored.
+        loops: The names of the iterations that are running, oldest first.
+        unsaved: By the name of an iteration, the record of its last finished item, if that has yet to be stored.
     """
 
     def __init__(
@@ -160,6 +164,8 @@ class Replay:
         self._replied_at_ms = self._clock_offset_ms = 0
         self.interruption: BaseException | None = None
         self.has_saved_call = False
+        self.loops: list[str] = []
+        self.unsaved: dict[str, NewRecord] = {}
         self._has_undo = self._has_concurrent_loop = False
         self._transactions = transactions
         self._original = OriginalSteps.parse(attempt.headers.get(RERUN_STEPS_HEADER, ""))
@@ -239,6 +245,17 @@ class Replay:
         elif kind is RecordKind.CURSOR and not self.branches.is_main:
             self._has_concurrent_loop = True
             self._check_undos_reachable(name)
+
+    @contextmanager
+    def run_loop(self, name: str) -> Iterator[None]:
+        """List an iteration in `loops` for the duration of the block."""
+        if not self.loops:
+            self.attempt.reports.begin_iteration()
+        self.loops.append(name)
+        try:
+            yield
+        finally:
+            self.loops.remove(name)
 
     def _find_place(self) -> str:
         outer = self.output.enclosing_iteration if self.enclosing_step is None else self.enclosing_step.name
@@ -449,6 +466,8 @@ class Replay:
         is therefore dead-lettered, and the step is marked. If later steps began after that failure, they may have
         cleaned up, so a job that is dead-lettered here is recorded as *compensated*.
         """
+        if isinstance(error, InvalidItemsError):
+            return DeadLetter("a retry would be refused too", error), []
         failed = [] if isinstance(find_control_flow(error), Snooze) else self._find_failed(error, follows_context=True)
         # `failed` also has the steps whose errors the task was handling when it raised. `causes` only has the steps
         # whose errors the task has let through, or has chained with `raise ... from`.

@@ -29,13 +29,14 @@ from echomq._utils.errors import MissingKeyError, OutOfMemoryError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.session.waits import SyncWaits
-from echomq.engine.tasks.context import CURRENT_STEP, RunningStep, Signal
+from echomq.engine.tasks.context import CURRENT_STEP, Loop, RunningStep, Signal
 from echomq.engine.tasks.retry import ControlFlow, Snooze
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import ActiveJob
 from echomq.errors import DurabilityError, EchoMQError, ServerError, WorkflowFailedError
 from echomq.features.steps.exceptions import FailedCalls
-from echomq.features.steps.iteration import create_iteration, identify_item
+from echomq.features.steps.items_sync import read_items
+from echomq.features.steps.iteration import Iteration, check_iterable, create_iteration, has_finished_items
 from echomq.features.steps.replay import JournalReply, Replay, may_finish_steps
 from echomq.features.steps.undo import StepCall
 from echomq.features.workflows.submission_sync import SyncChildWorkflows
@@ -66,6 +67,7 @@ _RETRY_DELAY_S: Final = 0.1
 _MIN_POLL_S: Final = 0.002
 _MAX_POLL_S: Final = 0.1
 _KEPT_STEP_POLL_S: Final = 0.02
+_PROGRESS_INTERVAL_S: Final = 0.5
 _FULL_SERVER_WAIT_MS: Final = 5_000
 _RECHECK_MS: Final = 2_000
 """How often a parked branch looks for its signal or workflow while other branches keep the job running."""
@@ -153,7 +155,8 @@ class SyncStepRunner:
         replay: The state of the attempt's steps.
         request: Stores a step, or loads the journal if given None.
         get_workflows: Returns the client for the job's workflows.
-        is_stopping: Returns whether the worker is shutting down.
+        is_stopping: Returns whether the worker is shutting down, for whatever reason.
+        is_asked_to_stop: Returns whether the worker has been asked to shut down or to drain.
     """
 
     def __init__(
@@ -162,11 +165,13 @@ class SyncStepRunner:
         request: Callable[[NewRecord | None], JournalReply],
         get_workflows: Callable[[], SyncChildWorkflows],
         is_stopping: Callable[[], bool],
+        is_asked_to_stop: Callable[[], bool] = lambda: False,
     ) -> None:
         self._replay = replay
         self._request = request
         self._get_workflows = get_workflows
         self._is_stopping = is_stopping
+        self._is_asked_to_stop = is_asked_to_stop
 
     def step(self, name: str, function: Callable[[], Any], options: Mapping[str, Any]) -> Any:
         """Call the function until the step has a final outcome, and then return its result or raise its error."""
@@ -323,38 +328,73 @@ class SyncStepRunner:
             info = workflows.get(workflow_id)
         return workflows.result(info)
 
-    def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None) -> Iterator[Any]:
-        """Yield the remaining items, and store each as finished."""
-        replay = self._replay
-        iteration = create_iteration(name, items, key, replay)
-        with self._enter(name, RecordKind.CURSOR):
-            stored = self._find(name, RecordKind.CURSOR)
-            # An empty cursor means that an earlier attempt has finished the whole loop.
-            if stored is not None and not stored.value:
-                return
-            self._check_may_start(name)
-            iteration.resume(stored or self._save(iteration.start()))
-        is_first = True
-        while (query := iteration.next_query()) is not None:
-            rows = query if isinstance(query, Sequence) else list(query)
-            for item, finished in iteration.select(rows):
+    def iterate(self, loop: Loop) -> Iterator[Any]:
+        """Yield the remaining items, store them as finished, and report the progress."""
+        replay, name = self._replay, loop.name
+        if (iteration := self._resume(loop)) is None:
+            return
+        is_first, saved_at = True, SYSTEM_CLOCK.monotonic()
+        reported_at = saved_at
+        unsaved_owners: list[str] = []
+        with replay.run_loop(name):
+            for item, finished in read_items(iteration, replay, self._is_asked_to_stop):
                 replay.check_stop()
                 # During a shutdown, hand the rest of the loop to another worker. Each attempt runs at least one item,
                 # so that the job makes progress.
                 if self._is_stopping() and not is_first:
                     raise replay.interrupt(Snooze(0))
                 is_first = False
-                owner = f"{name}\t{identify_item(finished)}"
+                owner = f"{name}\t{iteration.identify(finished)}"
                 # Chunks from `ctx.emit` now belong to this item, their *owner*. After a `break`, the code below the
                 # `yield` never runs, so the item is unfinished and stays the owner.
                 outer_owner = replay.output.enter(owner, is_step=False)
                 yield item
                 replay.output.leave(owner, outer_owner)
                 replay.check_committed(name)
-                self._save(finished)
-                replay.output.finish(owner)
-        for record in iteration.finish():
-            self._save(record)
+                unsaved_owners.append(owner)
+                if not iteration.is_save_due(len(unsaved_owners), SYSTEM_CLOCK.monotonic() - saved_at):
+                    replay.unsaved[name] = finished
+                    continue
+                self._save_items(finished, unsaved_owners)
+                saved_at = SYSTEM_CLOCK.monotonic()
+                if iteration.total and saved_at - reported_at >= _PROGRESS_INTERVAL_S:
+                    self._report(loop, iteration.count / iteration.total)
+                    reported_at = SYSTEM_CLOCK.monotonic()
+            # Report first, because a replay skips a loop that has ended.
+            if iteration.total is not None:
+                self._report(loop, 1.0)
+            for record in iteration.finish():
+                self._save_items(record, unsaved_owners)
+
+    def _resume(self, loop: Loop) -> Iteration | None:
+        """Return a loop's iteration at its stored position, or None if an earlier attempt has finished the loop."""
+        check_iterable(loop)
+        with self._enter(loop.name, RecordKind.CURSOR):
+            stored = self._find(loop.name, RecordKind.CURSOR)
+            if stored is not None and not stored.value:
+                return None
+            self._check_may_start(loop.name)
+            # Until an item has finished, the task is free to change the kind of its items.
+            cursor = stored if stored is not None and has_finished_items(stored, self._replay) else None
+            iteration = create_iteration(loop, cursor, self._replay)
+            if cursor is not None:
+                iteration.resume(cursor)
+            elif stored is None or stored.value != iteration.start().value:
+                self._save(iteration.start())
+            return iteration
+
+    def _report(self, loop: Loop, fraction: float) -> None:
+        """Report a loop's progress, unless an enclosing or concurrent loop has begun before it."""
+        replay = self._replay
+        if replay.loops[0] == loop.name and (report := replay.attempt.reports.report_iteration(fraction)) is not None:
+            loop.send_progress(report)
+
+    def _save_items(self, record: NewRecord, owners: list[str]) -> None:
+        """Store a record that covers the items with these owners, make their output final, and empty the list."""
+        self._replay.unsaved.pop(record.subject, None)
+        self._save(record)
+        while owners:
+            self._replay.output.finish(owners.pop())
 
     def conclude(self, error: BaseException) -> BaseException:
         """Let the other branches finish after the task has raised, and return the exception to act on."""
@@ -372,6 +412,10 @@ class SyncStepRunner:
         finally:
             # A timeout only cancels the task's own function, and not the steps that `asyncio.gather` has left running.
             replay.branches.cancel_calls()
+        # If such a write fails, the next attempt repeats the items since the last write.
+        with suppress(EchoMQError):
+            for record in list(replay.unsaved.values()):
+                self._request(record)
         if interruption is not None or replay.is_undoing:
             return replay.respect_backoff(interruption) if isinstance(interruption, ControlFlow) else error
         error, marks = replay.conclude(error)

@@ -496,8 +496,7 @@ def test_finished_iteration_is_not_repeated(jobs: MemoryApp) -> None:
         (lambda ctx: ctx.wait_for_signal("two words", timeout=1), InvalidNameError),
         (lambda ctx: ctx.sleep("a", datetime(2030, 1, 1)), InvalidOptionError),  # noqa: DTZ001 - the mistake
         (lambda ctx: list(ctx.iterate("a", {1, 2})), InvalidOptionError),
-        (lambda ctx: list(ctx.iterate("a", [{"name": "no key"}])), InvalidOptionError),
-        (lambda ctx: list(ctx.iterate("a", [1] * 100_001)), InvalidOptionError),
+        (lambda ctx: list(ctx.iterate("a", [1], total=-1)), InvalidOptionError),
         (lambda ctx: ctx.options(max_attempts=0), InvalidOptionError),
     ],
 )

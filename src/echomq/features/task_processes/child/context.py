@@ -16,7 +16,7 @@ from echomq.engine.worker.execution.progress import ProgressSender, fit_progress
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError
-from echomq.features.output.writer import OutputChange
+from echomq.features.output.writer import OutputChange, may_be_open
 from echomq.features.steps.attempt import StepBackend
 from echomq.features.steps.replay import JournalReply, Replay
 from echomq.features.steps.sync import request_journal
@@ -76,6 +76,7 @@ class IpcContextBackend(StepBackend):
         self._send = send
         self._flags = flags
         self._has_emitted = False
+        self._open_owners: set[str] = set()  # The steps and items whose chunks from this attempt are not final.
 
     @property
     def stopping(self) -> bool:
@@ -107,9 +108,19 @@ class IpcContextBackend(StepBackend):
 
     def _change_output(self, job: ActiveJob, change: OutputChange) -> None:
         """Forward a change to the job's output, unless no attempt has emitted anything that it could affect."""
-        self._has_emitted |= change.action == "emit"
-        if self._has_emitted or any(member.earlier.output_parts is not None for member in job.members):
-            self._exchange(job, UpdateRequest(self._run_id, "output", change=change))
+        if change.action == "emit":
+            self._has_emitted = True
+            self._open_owners.add(change.owner)
+        earlier = [parts for member in job.members if (parts := member.earlier.output_parts) is not None]
+        if not (self._has_emitted or earlier):
+            return
+        # A loop restarts and keeps each of its items, which must not cost two requests for an item that emits nothing.
+        if change.owner and change.action != "checkpoint":
+            if change.owner not in self._open_owners and not any(may_be_open(change.owner, each) for each in earlier):
+                return
+            if change.action == "keep":
+                self._open_owners.discard(change.owner)
+        self._exchange(job, UpdateRequest(self._run_id, "output", change=change))
 
     def request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
         """Store a record, or load the journal if given None."""
