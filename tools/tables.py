@@ -32,6 +32,7 @@ STATE_CHANGES = [
     (StoredState.PENDING, "complete", None),  # a late ack of a reaped job that is still unclaimed
     (StoredState.PENDING, "complete_many", None),
     (StoredState.PENDING, "complete_recorded", None),
+    (StoredState.PENDING, "complete_reported", None),
     (StoredState.PENDING, "retry", StoredState.SCHEDULED),
     (StoredState.PENDING, "retry", StoredState.DEAD),
     (StoredState.PENDING, "delay", StoredState.SCHEDULED),
@@ -39,6 +40,7 @@ STATE_CHANGES = [
     (StoredState.ACTIVE, "complete", None),
     (StoredState.ACTIVE, "complete_many", None),
     (StoredState.ACTIVE, "complete_recorded", None),
+    (StoredState.ACTIVE, "complete_reported", None),
     (StoredState.ACTIVE, "retry", StoredState.SCHEDULED),
     (StoredState.ACTIVE, "retry", StoredState.DEAD),
     (StoredState.ACTIVE, "release", StoredState.PENDING),

@@ -105,7 +105,7 @@ def seeded_deployment(app: EchoMQ) -> Iterator[Deployment]:  # noqa: C901 - defi
     def import_catalog(ctx: Context, rows: list[str]) -> None:
         for row in rows:
             ctx.log(row)
-        ctx.progress(0.4, HOSTILE)
+        ctx.progress(0.4, HOSTILE, data={"rows": len(rows), "last": HOSTILE})
         has_reported.set()
         while not (release.wait(0.05) or ctx.cancelled):
             pass

@@ -10,7 +10,7 @@ import msgspec
 from echomq.engine.worker.job import QueueResources
 from echomq.features.task_processes.ipc import IS_TASK_PROCESS
 from echomq.protocol import Completed
-from echomq.protocol.ack.calls import complete_recorded
+from echomq.protocol.ack.calls import complete_recorded, complete_reported
 from tests.chaos.application import SETTINGS_VARIABLE, Application, Settings
 from tests.chaos.history import Attempt, Confirmed
 from tests.chaos.sabotage import SABOTAGES
@@ -31,7 +31,7 @@ async def _run(self: QueueResources, build: Any, /, *args: Any, **kwargs: Any) -
     sent_at = time.time()
     verdicts = await _original(self, build, *args, **kwargs)
     # Above the memory level, the runner of acknowledgements also returns the verdicts that it could not confirm.
-    if build is not complete_recorded or not getattr(self.runner, "is_confirmed", True):
+    if build not in (complete_recorded, complete_reported) or not getattr(self.runner, "is_confirmed", True):
         return verdicts
     _application.history.append(
         *(

@@ -8,7 +8,16 @@ from dataclasses import dataclass
 from typing import Final
 
 from echomq.protocol import Completion, NewJob, NewSchedule, UniqueKey, UniqueRule
-from echomq.protocol.ack.calls import bury, complete, complete_many, complete_recorded, delay, release, retry
+from echomq.protocol.ack.calls import (
+    bury,
+    complete,
+    complete_many,
+    complete_recorded,
+    complete_reported,
+    delay,
+    release,
+    retry,
+)
 from echomq.protocol.ack.records import Retention
 from echomq.protocol.attempt.calls import (
     add_log,
@@ -381,6 +390,15 @@ SAMPLES: Final = (
         lambda c: (
             _with_history(c, c.seed().active(J1, 1, expires=1, group=b"red", watchers=b"a").active(J2, 1, expires=1)),
             complete_recorded(c.keys, [Completion(J1, _ONE, b"r", HOUR), Completion(J2, _ONE)], b"new", _RETENTION),
+        ),
+    ),
+    Sample(
+        "complete_reported",
+        lambda c: (
+            _with_history(c, c.seed().active(J1, 1, expires=1, progress=b"stored").active(J2, 1, expires=1)),
+            complete_reported(
+                c.keys, [Completion(job, _ONE, None, HOUR) for job in (J1, J2)], [b"", b"unsent"], b"new", _RETENTION
+            ),
         ),
     ),
     Sample("publish_events", lambda c: (c.seed(), publish_events(c.keys, [b"first", b"second"]))),

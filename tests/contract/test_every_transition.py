@@ -36,7 +36,7 @@ TOLERATED = (
     # No limit depends on these indexes and records, and a check would add a command to each job.
     ("*", "tags* expiries history* receipts:* resent:* cancelled:* dead:cancelled gate_lanes gate:share:* fresh_next"),
     # A statistic must not keep a job from ending.
-    ("complete_many complete_recorded reap greap_group", "metrics:*"),
+    ("complete_many complete_recorded complete_reported reap greap_group", "metrics:*"),
     # These only learn that they need the key after their first write.
     ("rewind_times", "bucket"),
     ("block", "gweight gate:holders:* gate:line:*"),
@@ -49,7 +49,7 @@ NEVER_TOLERATED = (("sweep_tags", "tags*"), ("sweep_expired", "expiries"), ("tak
 
 TOLERATES_CORRUPT_ROWS = (
     *("take", "gclaim", "gwclaim", "gbclaim", "promote", "reap", "greap_group"),
-    *("complete_many", "complete_recorded", "extend_many", "mark_started", "mark_stopping"),
+    *("complete_many", "complete_recorded", "complete_reported", "extend_many", "mark_started", "mark_stopping"),
     *("purge", "drain", "gdrain", "remove", "repair", "obliterate", "drop_records", "list_failures", "drop_failures"),
     *("get_attempt_info", "has_dependents", "watch_many", "fire_schedule", "fire_repeats", "pump", "deliver"),
     *("advance_gates", "sweep_gates", "sweep_workflows"),

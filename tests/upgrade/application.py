@@ -154,6 +154,7 @@ class Application:
         def checkpointed(ctx: Context) -> object:
             if ctx.checkpoint_value is None:
                 ctx.checkpoint(note("row 1"))
+                ctx.progress(0.5, "after row 1")
                 raise Retry(delay=WAIT_S)
             return ctx.checkpoint_value
 

@@ -13,6 +13,7 @@ import msgspec
 
 from echomq._utils.redaction import ENCRYPTED, REDACTED, Redactor, redact
 from echomq.cli.output import JsonValue, Record, bytes_fields
+from echomq.engine.tasks.status import decode_progress_data
 from echomq.errors import DecodeError
 from echomq.serialization.encryption import is_encrypted
 from echomq.serialization.envelope import (
@@ -23,6 +24,7 @@ from echomq.serialization.envelope import (
 )
 from echomq.serialization.results import decode_stored_result
 from echomq.serialization.secrets import redactor_for
+from echomq.serialization.tags import TypeRegistry
 from echomq.serialization.values import decode_stored_arguments, decode_stored_value
 
 _MAX_DEPTH: Final = 100
@@ -60,7 +62,7 @@ def payload_fields(payload: bytes | None, redactor: Redactor | None) -> Record:
 
 
 def value_fields(name: str, data: bytes | None, task: str | None, redactor: Redactor | None) -> Record:
-    """Like `payload_fields`, for a result, a progress report or a raw payload."""
+    """Like `payload_fields`, for a result or a raw payload."""
     if redactor is None or not data:
         return bytes_fields(name, data)
     if is_encrypted(data):
@@ -80,6 +82,14 @@ def value_fields(name: str, data: bytes | None, task: str | None, redactor: Reda
     if (shown := redactor.value(task, name, value)) == value:
         return bytes_fields(name, data)
     return bytes_fields(name, shown.encode(errors="replace")) if isinstance(shown, str) else {name: to_json(shown)}
+
+
+def progress_fields(report: bytes | None, task: str | None, redactor: Redactor | None) -> Record:
+    """Like `value_fields`, for a progress report. The redactor also gets the report's data alone, like a result."""
+    data = decode_progress_data(report, TypeRegistry())
+    if report and data is not None and redactor and (shown := redactor.value(task, "progress", data)) != data:
+        report = msgspec.json.encode(msgspec.json.decode(report) | {"value": json_value(shown)})
+    return value_fields("progress", report, task, redactor)
 
 
 def json_value(value: object, depth: int = 0) -> JsonValue:

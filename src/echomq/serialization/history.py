@@ -33,6 +33,9 @@ T = TypeVar("T")
 MAX_SHOWN_STEPS: Final = 100
 """How many of a job's latest steps and signals are listed, and kept in the history."""
 
+NO_JOURNAL: Final = b"x\x01\x9b\x00\x00\x00\x91\x00\x91"
+"""A compressed empty list, which precedes the progress report of a job without steps."""
+
 _MAX_STEP_VALUE_BYTES: Final = 1024
 _MAX_FAILURES: Final = 25
 _MAX_ERROR_BYTES: Final = 12 * 1024  # One error always fits the limit, even if it does not compress.
@@ -186,6 +189,22 @@ def decode_journal(encoded: bytes | None) -> Journal:
     records = _decode_compressed(encoded, _decode_records)
     signals = tuple(record for record in records if record.kind is RecordKind.SIGNAL)
     return Journal(steps=tuple(record for record in records if record.kind is not RecordKind.SIGNAL), signals=signals)
+
+
+def add_report(journal: bytes | None, report: bytes) -> bytes:
+    """Append a job's last progress report to its encoded journal.
+
+    A job's entry has a fixed number of items, but readers that know no reports ignore what follows a compressed list.
+    """
+    return (journal or NO_JOURNAL) + report
+
+
+def find_report(journal: bytes | None) -> bytes | None:
+    """Return what `add_report` has appended, if anything."""
+    decompressor = zlib.decompressobj()
+    with suppress(zlib.error):
+        decompressor.decompress(journal or b"", _MAX_UNCOMPRESSED_BYTES)
+    return decompressor.unused_data or None
 
 
 def add_failure(failures: bytes | None, attempt: StoredAttempt) -> bytes:

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.protocol import Completed, Completion, Corrupt, Finished, Gone, Stale, Waiting
-from echomq.protocol.ack.calls import complete_recorded
+from echomq.protocol.ack.calls import complete_recorded, complete_reported
 from echomq.protocol.ack.records import Retention
 from echomq.protocol.attempt.calls import get_attempt_info
 from echomq.protocol.attempt.records import AttemptInfo
@@ -81,6 +81,20 @@ def test_stored_limits_replace_those_of_the_caller(case: Case) -> None:
 def test_rejected_batch_writes_nothing(case: Case) -> None:
     case.given(case.seed().active(J1, 2, expires=1))
     case.assert_no_change(complete_recorded(case.keys, [Completion(J1, ONE)], b"r", RETENTION), (Stale(J1),))
+
+
+def test_last_report_is_kept_only_with_a_stored_result(case: Case) -> None:
+    seed, jobs = case.seed(), (J1, J2, J3, J4)
+    for job_id in jobs:
+        seed.active(job_id, 1, expires=1, progress=b"stored")
+    case.given(seed)
+    items = [Completion(J1, ONE, None, HOUR), Completion(J2, ONE, b"r", HOUR), Completion(J3, ONE)]
+    unsent = [b"", b"unsent", b"unsent", b"unsent"]
+    call = complete_reported(case.keys, [*items, Completion(J4, TWO, None, HOUR)], unsent, b"r", RETENTION)
+    assert case.body.run(call) == (Completed(J1), Completed(J2), Completed(J3), Stale(J4))
+    results = [case.body.run(get_result(case.keys, job_id)) for job_id in jobs[:3]]
+    assert [each.progress for each in results if isinstance(each, Finished)] == [b"stored", b"unsent", None]
+    assert not {case.keys.job_result(J3), case.keys.job_result(J4)} & case.body.dump().keys()
 
 
 def test_records_and_receipts_are_optional(case: Case) -> None:

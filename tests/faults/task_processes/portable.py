@@ -250,6 +250,11 @@ def report_from_fork(ctx: Context, gate: str) -> object:
     raise Snooze(0)
 
 
+@app.task
+def report_data(ctx: Context) -> None:
+    ctx.progress(0.5, {"ok": (1, uuid.UUID(int=2))})
+
+
 def sort_item(item: BatchItem[str, Any], size: int) -> None:
     context = item.context
     context.log(f"sorting {item.value}")

@@ -5,6 +5,7 @@ import contextlib
 import json
 import signal
 import socket
+import uuid
 from collections.abc import Iterable
 from pathlib import Path
 from types import ModuleType
@@ -139,6 +140,10 @@ async def test_context_large_values_and_child_processes(
         assert is_reversed
         for method in ("fork", "spawn", "forkserver"):
             assert await result_of(await tasks.square_all.aenqueue(method)) == [0, 1, 4, 9]
+
+        await result_of(job := await tasks.report_data.aenqueue())
+        status = await job.astatus()
+        assert (status.fraction, status.message, status.data) == (0.5, None, {"ok": (1, uuid.UUID(int=2))})
 
         job = await tasks.report_from_fork.aenqueue(str(tmp_path / "gate"))
         assert "fork exited with 0" in await worker.wait_for_output("fork exited")

@@ -74,4 +74,5 @@ async def test_progress_is_dropped_and_output_is_kept_or_missed(kind: str, outag
                 output = [chunk.type async for chunk in app.task_by_name(kind, queue="q").handle(job_id).aoutput()]
     assert isinstance(result, Finished)
     assert json.loads(result.result) == "done"
+    assert result.progress == b'{"fraction":0.5}'  # The completion has stored the dropped report.
     assert (worker.stats.dropped_updates, output) == ((1, ["log"]) if outage == "stopped" else (2, ["gap"]))

@@ -11,7 +11,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import did_you_mean, ellipsize, pluralize
 from echomq.app import EchoMQ
-from echomq.cli.job_data import value_fields
+from echomq.cli.job_data import progress_fields
 from echomq.cli.lookup import open_app, warn_if_queue_unknown
 from echomq.cli.options import NamespaceOption, UrlOption
 from echomq.cli.output import Record, format_datetime, notice, print_json, print_lines
@@ -117,5 +117,5 @@ def _redact_field(event: QueueEvent, name: str, redactor: Redactor) -> str:
     if name in _IDENTIFIERS:
         return value
     if name == "progress":
-        return str(value_fields(name, value.encode(errors="replace"), event.task, redactor)[name])
+        return str(progress_fields(value.encode(errors="replace"), event.task, redactor)[name])
     return redactor.text(event.task, name, value)

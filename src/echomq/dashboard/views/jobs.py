@@ -23,7 +23,7 @@ from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data, output_data
 from echomq.dashboard.web import CANCEL_REASON, ActionResult, action, get_app, int_param, render, text_param, url
 from echomq.engine.tasks.states import JobState
-from echomq.engine.tasks.status import parse_progress
+from echomq.engine.tasks.status import decode_progress_data, parse_progress
 from echomq.errors import COMPENSATED, ServerError, ending_detail, is_expiry
 from echomq.features.admin.inspection.queues import JobDetails, redact_errors
 from echomq.features.history.record import error_group, has_due_time, is_tombstone, list_attempts, summarize_error
@@ -58,6 +58,7 @@ from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import SignalSent
 from echomq.serialization.durable import signal_from_json
 from echomq.serialization.secrets import find_withheld, redactor_for
+from echomq.serialization.tags import TypeRegistry
 
 _LOG_PAGE_SIZE: Final = 100
 _MAX_LOG_START: Final = 10**9
@@ -110,6 +111,8 @@ def _render_job(
     has_expired = is_expiry(details.record.error or "")
     details = redact_errors(details, redact)
     job, progress = details.record, parse_progress(details.status.progress)
+    # Leave registered types undecoded, because the redactor cannot look inside the application's objects.
+    data = decode_progress_data(details.status.progress, TypeRegistry())
     shows_error = job.state not in (JobState.COMPLETED, JobState.CANCELLED)
     steps, earlier_steps = describe_journal(details.status, redact)
     return render(
@@ -140,7 +143,7 @@ def _render_job(
         data=[] if is_tombstone(job) else job_data(job, redact),
         fraction=None if progress.fraction is None else min(max(progress.fraction, 0), 1),
         progress_message=redact.text(job.task, "progress", progress.message),
-        progress_value=progress.value is not None and format_value(redact.value(job.task, "progress", progress.value)),
+        progress_data=data is not None and format_value(redact.value(job.task, "progress", data)),
         emitted=output_data(job, output, redact),
         has_gap=output.has_gap,
         log=log,

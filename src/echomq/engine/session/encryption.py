@@ -120,6 +120,7 @@ def _encrypt_audit_entry(keyring: Keyring, encoded: bytes, owner: bytes) -> byte
 
 
 _PAYLOAD: Final = {"payload": encrypt_payload}
+_PROGRESS: Final = {"progress": _as_field(b"progress")}
 _REASON: Final = {"reason": _encrypt_reason}
 _RESULT: Final = {"result": _as_field(b"result")}
 
@@ -133,6 +134,7 @@ ENCRYPTED_ARGS: Final[Mapping[str, Mapping[str, _Encrypt]]] = {
     "complete": _RESULT,
     "complete_many": _RESULT,
     "complete_recorded": _RESULT,
+    "complete_reported": {**_RESULT, **_PROGRESS},
     "draft_workflow": {"job": _encrypt_workflow_job},
     "enqueue": _PAYLOAD,
     "enqueue_many": _PAYLOAD,
@@ -145,7 +147,7 @@ ENCRYPTED_ARGS: Final[Mapping[str, Mapping[str, _Encrypt]]] = {
     "schedule": {**_PAYLOAD, "last_error": _encrypt_error},
     "suspend": {"failure": _encrypt_error},
     "update_data": _PAYLOAD,
-    "update_progress": {"progress": _as_field(b"progress")},
+    "update_progress": _PROGRESS,
 }
 """By transition, the arguments that hold application data, and the function that encrypts each.
 

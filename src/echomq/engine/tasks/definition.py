@@ -335,10 +335,11 @@ class TaskDefinition:
     It also applies to a job that overrides `timeout`.
     """
     result_ttl_ms: int | None
-    may_keep_results: bool = True
-    """False if the option `result_ttl` is None.
+    keep_ms: int | None = DEFAULT_RESULT_TTL_MS
+    """The option `result_ttl`.
 
-    By default, a task that returns None has no `result_ttl_ms` either, but still keeps the results of its steps.
+    By default, a task that returns None has no `result_ttl_ms`, but still keeps the results of its steps and its last
+    progress report.
     """
     expires_in_ms: int | None
     history: HistoryMode = True
@@ -498,7 +499,7 @@ def define_task(
         timeout_ms=timeout_ms,
         grace_ms=grace_ms,
         result_ttl_ms=result_ttl_ms if has_result or "result_ttl" in own else None,
-        may_keep_results=result_ttl_ms is not None,
+        keep_ms=result_ttl_ms,
         expires_in_ms=_optional_ms("expires_in", options.get("expires_in")),
         outlives_lease=check_flag("outlive_lease", options.get("outlive_lease", False)),
         cancel_timeout_ms=_optional_ms("cancel_timeout", options.get("cancel_timeout")),

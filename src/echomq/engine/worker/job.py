@@ -352,6 +352,10 @@ class ActiveJob(AttemptState):
     """What the handler has raised, even if that is not a failure, such as the `CancelledError` of a shutdown."""
     failed_call: FailedCall | None = None
     """Set once the handler has exited, if it has left any exception behind."""
+    last_report: bytes = b""
+    """The job's last progress report, which can be from an earlier attempt."""
+    unsent_report: bytes = b""
+    """That report, until the server has stored it. A completion takes it along."""
     recorded_retry: tuple[Any, int] | None = None
     """The error and the delay in milliseconds, if the handler has enqueued another job as its retry.
 

@@ -36,7 +36,14 @@ from echomq.serialization.envelope import (
     decode_envelope,
     peek_task_name,
 )
-from echomq.serialization.history import CompletedJob, StoredAttempt, add_lost_attempts, decode_failures
+from echomq.serialization.history import (
+    NO_JOURNAL,
+    CompletedJob,
+    StoredAttempt,
+    add_lost_attempts,
+    decode_failures,
+    find_report,
+)
 from echomq.serialization.secrets import redactor_for
 from echomq.serialization.values import decode_stored_arguments
 
@@ -224,7 +231,13 @@ def list_attempts(job: JobRecord) -> list[tuple[int, Attempt | None]]:
 
 def stored_steps(job: JobRecord) -> bytes | None:
     """Return the encoded steps of a completed job."""
-    return job._steps  # noqa: SLF001 - hidden from users
+    steps = job._steps  # noqa: SLF001 - hidden from users
+    return None if steps is None or steps.startswith(NO_JOURNAL) else steps
+
+
+def stored_report(job: JobRecord) -> bytes | None:
+    """Return the last progress report of a completed job."""
+    return find_report(job._steps)  # noqa: SLF001 - hidden from users
 
 
 def record_from_completion(queue: str, job_id: JobId, job: CompletedJob) -> JobRecord:

@@ -26,6 +26,7 @@ from echomq.protocol.validation import (
     check_batch,
     check_bytes,
     check_due,
+    check_progress,
     check_token,
     truncate_utf8,
 )
@@ -146,6 +147,32 @@ def complete_recorded(
         check_bytes("records", records),
     ]
     return _complete_batch(COMPLETE_RECORDED, keys, items, args)
+
+
+COMPLETE_REPORTED = Transition(
+    name="complete_reported",
+    keys=COMPLETE_RECORDED.keys,
+    args=COMPLETE_RECORDED.args,
+    more_args=(*COMPLETE_RECORDED.more_args, "progress"),
+    idempotent=True,
+    has_written=_has_completed,
+    wraps=(COMPLETE_RECORDED,),
+)
+
+
+def complete_reported(
+    keys: QueueKeys, items: Sequence[Completion], unsent: Sequence[bytes], records: bytes, retention: Retention
+) -> Call[tuple[Completed | Gone | Stale | Corrupt, ...]]:
+    """Like `complete_recorded`, and keep the last progress report of each job that stores a result. Safe to retry.
+
+    `unsent` has an entry for each item: its last report if the server does not have that report, or else `b""`.
+    """
+    call = complete_recorded(keys, items, records, retention)
+    fixed, groups = call.transition.name_args(call.args)
+    args = [*fixed.values()]
+    for group, report in zip(groups, unsent, strict=True):
+        args += (*group.values(), check_progress(report))
+    return Call(COMPLETE_REPORTED, call.keys, args, call.decoder, keys.queue)
 
 
 def _complete_batch(

@@ -174,10 +174,10 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
         case b"broken":
             return Corrupt(job_id)
         case [uncounted, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures, *optional]:
-            # The server omits the 11 optional fields after the last one that the job has.
-            padded = [*optional, *[None] * 11]
+            # The server omits the 12 optional fields after the last one that the job has.
+            padded = [*optional, *[None] * 12]
             limit, unbatched, steps, output, ending, known_crashes, rate_limits, lost, ending_cancelled = padded[:9]
-            last_error, no_expiry = padded[9:11]
+            last_error, no_expiry, progress = padded[9:12]
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
             checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
             return AttemptInfo(
@@ -201,6 +201,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
                 ending_cancelled is not None,
                 None if last_error is None else decode_bytes(last_error).decode("utf-8", "replace"),
                 no_expiry is None,
+                None if progress is None else decode_bytes(progress),
             )
         case _:
             raise MalformedReplyError

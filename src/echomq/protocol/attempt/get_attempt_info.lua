@@ -17,8 +17,8 @@
 -- task. It is "0" unless the previous attempt was deferred for that reason.
 --
 -- The fields `max_attempts`, `unbatched`, `steps`, `output`, `ending`, `known_crashes`, `rate_limits`, `lost`,
--- `ending_cancelled`, `last_error` and `no_expiry` follow, up to the last one that the job has. `no_expiry` is also "1"
--- while the job has outstanding undos.
+-- `ending_cancelled`, `last_error`, `no_expiry` and `progress` follow, up to the last one that the job has. `no_expiry`
+-- is also "1" while the job has outstanding undos.
 --
 -- The reply stops after 4 MiB of checkpoints and failures, with at least one entry; request the rest again.
 --@use parse_counter
@@ -61,6 +61,7 @@ local fields = {
   'last_error',
   'no_expiry',
   'undo',
+  'progress',
 }
 
 return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job)
@@ -86,10 +87,11 @@ return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job
     job.ending_cancelled,
     job.last_error,
     no_expiry,
+    job.progress,
   }
   while #entry > 8 and not entry[#entry] do
     entry[#entry] = nil
   end
   local error_bytes = #(job.failures or '') + #(job.ending or '') + #(job.last_error or '')
-  return entry, #(job.checkpoint or '') + #(job.output or '') + error_bytes
+  return entry, #(job.checkpoint or '') + #(job.output or '') + #(job.progress or '') + error_bytes
 end)

@@ -45,6 +45,7 @@ class AttemptInfo(Struct, frozen=True):
         last_error: The error of the last failed attempt.
         can_expire: False if the job has finished a step, has undos that have yet to run, or was retried by hand after
             it expired.
+        progress: The last progress report.
     """
 
     job_id: JobId
@@ -67,6 +68,7 @@ class AttemptInfo(Struct, frozen=True):
     is_ending_cancelled: bool = False
     last_error: str | None = None
     can_expire: bool = True
+    progress: bytes | None = None
 
 
 class Logged(Struct, frozen=True):

@@ -79,6 +79,7 @@ if call('EXISTS', job_key .. ':output') == 1 then
   end
 end
 if has_result then
+  call('HDEL', result_key, 'progress')
   call('HSET', result_key, 'result', erased_result())
 end
 return { 'erased' }

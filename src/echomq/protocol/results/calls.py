@@ -190,6 +190,8 @@ def _decode_result(job_id: JobId, reply: Reply) -> Finished | Failed | Waiting |
     match reply:
         case [b"completed", bytes(result), attempts, completed_at]:
             return Finished(job_id, result, decode_int(attempts), decode_int(completed_at))
+        case [b"completed", bytes(result), attempts, completed_at, bytes(progress)]:
+            return Finished(job_id, result, decode_int(attempts), decode_int(completed_at), progress)
         case [(b"dead" | b"cancelled") as ending, bytes(error), attempts]:
             return Failed(job_id, error.decode("utf-8", "replace"), decode_int(attempts), ending == b"cancelled")
         case [b"waiting", bytes(state), attempts]:

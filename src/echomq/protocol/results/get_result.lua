@@ -5,6 +5,7 @@
 --   result  stored result (hash)
 -- Reply:
 --   `["completed", result, attempts, completed_at]`: a result is stored
+--   `["completed", result, attempts, completed_at, progress]`: the last progress report is stored with it
 --   `["completed", "", attempts, "0"]`: the job stored no result, but a short-lived *receipt* shows that it completed
 --   `["dead", error, attempts]`: the job is dead
 --   `["cancelled", error, attempts]`: the job was [cancelled](jobs.md#cancelled-jobs)
@@ -34,9 +35,10 @@ if row.attempts then
   end
   return { 'waiting', row.state or '', row.attempts }
 end
-local result, attempts, completed_at = unpack(redis.call('HMGET', result_key, 'result', 'attempts', 'completed_at'))
+local result, attempts, completed_at, progress =
+  unpack(redis.call('HMGET', result_key, 'result', 'attempts', 'completed_at', 'progress'))
 if result then
-  return { 'completed', result, attempts, completed_at }
+  return { 'completed', result, attempts, completed_at, progress or nil }
 end
 -- Split the key `emq:{<queue>}:job:<id>` into the queue's prefix and the id.
 local base, id = string.match(job_key, '^(.-}:)job:(.*)$')

@@ -11,12 +11,16 @@ from echomq.protocol.states import StoredState
 
 
 class Finished(Struct, frozen=True):
-    """The stored result of a completed job. If it has stored none, `result` is empty and `completed_at_ms` 0."""
+    """The stored result of a completed job. If it has stored none, `result` is empty and `completed_at_ms` 0.
+
+    `progress` is the last progress report, if that was kept. Only `get_result` reads it.
+    """
 
     job_id: JobId
     result: bytes
     attempts: int
     completed_at_ms: int
+    progress: bytes | None = None
 
 
 class Failed(Struct, frozen=True):

@@ -36,6 +36,7 @@ READABLE_ARGS = {
     "check_continuity": "seen",
     "complete": "superseded",
     "complete_recorded": "max_jobs",
+    "complete_reported": "max_jobs",
     "counts": "metric",
     "declare": "release subject location",
     "declared_limits": "declaration",
@@ -104,6 +105,7 @@ READABLE_ARGS = {
 PROTECTED_ARGS = {
     "accept_move": "value",  # `transfer_copy` encrypts the copy.
     "complete_recorded": "records",  # `HistoryWriter` encrypts them.
+    "complete_reported": "records",  # Likewise.
     "deliver": "instruction",  # The server wrote it, from encrypted data.
     "enqueue_unique": "did",  # `Keyring.hash`
     "erase_entry": "old new",  # What was stored, and `clean_audit_entry`'s version of it.

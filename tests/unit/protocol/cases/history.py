@@ -1,7 +1,7 @@
 """Cases for the job history."""
 
 from echomq.protocol import Completed, Completion, Gone, Stale
-from echomq.protocol.ack.calls import complete_recorded
+from echomq.protocol.ack.calls import complete_recorded, complete_reported
 from echomq.protocol.ack.records import Retention
 from echomq.protocol.records import Updated
 from echomq.protocol.results.calls import read_history, save_failures
@@ -15,6 +15,12 @@ CASES: tuple[CallCase, ...] = (
         complete_recorded(KEYS, [Completion(JOB, TOKEN)], b"r", _RETENTION),
         "active .",
         (4, 5, 6, 7, b"r", JOB, 3, b"", b""),
+        ([b"completed"], (Completed(JOB),)),
+    ),
+    call_case(
+        complete_reported(KEYS, [Completion(JOB, TOKEN, None, 8)], [b"half"], b"r", _RETENTION),
+        "active .",
+        (4, 5, 6, 7, b"r", JOB, 3, 8, b"", b"half"),
         ([b"completed"], (Completed(JOB),)),
     ),
     call_case(read_history(KEYS), "history", (100, b""), ([0, []], HistoryBatches((), None))),

@@ -15,7 +15,7 @@ from echomq._utils.redaction import REDACTED, Redactor
 from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, find_job, group, has_completed, resolve_target
-from echomq.cli.job_data import json_value, payload_fields, to_json, value_fields
+from echomq.cli.job_data import json_value, payload_fields, progress_fields, to_json, value_fields
 from echomq.cli.lookup import job_not_found, open_app
 from echomq.cli.options import JobArgument, JsonOption, NamespaceOption, RevealOption, UrlOption
 from echomq.cli.output import (
@@ -105,9 +105,9 @@ def show(
                 "last_error": found.error,
                 **({"rerun_as": copy_id} if (copy_id := details.status.journal.rerun_as) else {}),
                 "died_at": format_timestamp(job.died_at_ms),
-                **value_fields("progress", job.progress, found.task, redactor),
                 **payload,
             }
+        record |= progress_fields(details.status.progress, found.task, redactor)
     steps = [_step_fields(entry) for entry in describe_journal(details.status, redactor)[0]]
     _print_job(record, found, steps, json=json)
 

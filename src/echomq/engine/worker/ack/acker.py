@@ -6,8 +6,9 @@ stops renewing the job's lease, and counts and logs the verdict. Each ack carrie
 verdict is `Stale` if that claim no longer holds the job, and `Gone` if the job no longer exists.
 
 Completions that arrive within `batch_window` share one `complete_recorded` call, which also adds them to the history.
-Other acks are pipelined with that call. The next batch accumulates while one is in flight. `AckDelay` lengthens the
-window for completions that nothing waits for.
+Jobs that have reported progress share a `complete_reported` call instead. Other acks are pipelined with those calls.
+The next batch accumulates while one is in flight. `AckDelay` lengthens the window for completions that nothing waits
+for.
 
 An ack can go wrong in three ways:
 
@@ -46,7 +47,7 @@ from echomq._utils.text import pluralize
 from echomq.engine.worker.ack.confirmation import AckRunner
 from echomq.engine.worker.ack.deferrals import DeferralTracker
 from echomq.engine.worker.ack.delay import MAX_ACK_DELAY_S, AckDelay
-from echomq.engine.worker.ack.history import HistoryWriter
+from echomq.engine.worker.ack.history import HistoryWriter, report_ttl_ms
 from echomq.engine.worker.ack.report import ShutdownReportBuilder
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
@@ -75,9 +76,11 @@ from echomq.errors import (
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
 from echomq.protocol.ack.calls import (
     COMPLETE_RECORDED,
+    COMPLETE_REPORTED,
     bury,
     complete,
     complete_recorded,
+    complete_reported,
     delay,
     release,
     release_cut_off,
@@ -99,6 +102,7 @@ MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
 """The maximum total size of the results in a batch. A larger result is sent on its own."""
 
 _MAX_BATCH_SIZE: Final = max_batch_size(len(COMPLETE_RECORDED.more_args))
+_MAX_REPORTED_BATCH_SIZE: Final = max_batch_size(len(COMPLETE_REPORTED.more_args))
 _INITIAL_BACKOFF_MS: Final = 50
 _MAX_BACKOFF_MS: Final = 5_000
 _LAST_FLUSH_TIMEOUT_S: Final = 1.0
@@ -389,8 +393,13 @@ class Acker(Service):
         if completions:
             if self._delay is not None and self._delay.start_check():
                 calls.append(self._delay.check([ack.job.job_id for ack in completions]))
-            for acks, records in self._history.pack(completions):
-                calls.append(self._complete(acks, records))
+            groups, size = [completions], _MAX_REPORTED_BATCH_SIZE
+            if reported := [ack for ack in completions if ack.job.last_report]:
+                groups = [[ack for ack in completions if not ack.job.last_report]]
+                groups += [reported[start : start + size] for start in range(0, len(reported), size)]
+            for group in filter(None, groups):
+                for acks, records in self._history.pack(group):
+                    calls.append(self._complete(acks, records))
         if len(completions) < len(batch):
             calls += [self._send_one(ack) for ack in batch if type(ack.action) is not Completion or ack.rejections]
         if len(calls) == 1:  # `gather` would create a task.
@@ -402,9 +411,8 @@ class Acker(Service):
         return [ack for failed in await replies for ack in failed or ()]
 
     async def _complete(self, batch: list[PendingAck], records: bytes) -> list[PendingAck]:
-        completions = [ack.action for ack in batch if type(ack.action) is Completion]
         try:
-            verdicts = await self._queue.run(complete_recorded, completions, records, self._history.retention)
+            verdicts = await _send_completions(self._queue, batch, records, self._history)
         except EchoMQError as error:
             return await self._handle_error(batch, error)
         if set(map(type, verdicts)) == {Completed} and (self._runner is None or self._runner.is_confirmed):
@@ -510,6 +518,17 @@ async def send_ack(queue: QueueResources, ack: PendingAck, history: HistoryWrite
     return cast("AckVerdict", verdict)
 
 
+def _send_completions(
+    queue: QueueResources, acks: list[PendingAck], records: bytes, history: HistoryWriter
+) -> Awaitable[Sequence[AckVerdict]]:
+    """Complete jobs of which either all or none have reported progress."""
+    items = [ack.action for ack in acks if type(ack.action) is Completion]
+    if not acks[0].job.last_report:
+        return queue.run(complete_recorded, items, records, history.retention)
+    items = [replace(item, result_ttl_ms=report_ttl_ms(ack.job, item)) for ack, item in zip(acks, items, strict=True)]
+    return queue.run(complete_reported, items, [ack.job.unsent_report for ack in acks], records, history.retention)
+
+
 def _continues_without_crash(action: AckAction) -> bool:
     if isinstance(action, ReleaseAction):
         return not (action.crashed or action.unread)
@@ -521,7 +540,7 @@ async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryW
     match action:
         case Completion():
             [(_, records)] = history.pack([ack])
-            (verdict,) = await queue.run(complete_recorded, [action], records, history.retention)
+            (verdict,) = await _send_completions(queue, [ack], records, history)
             return verdict
         case RetryAction():
             return await _send_retry(queue, ack.job, action)

@@ -38,6 +38,7 @@ from echomq.serialization.history import (
     StoredAttempt,
     StoredCompletion,
     add_failure,
+    add_report,
     encode_batch,
     encode_journal,
     hide_in_record,
@@ -137,19 +138,12 @@ class HistoryWriter:
             )
             if has_secrets:
                 payload, result = self._without_secrets(job, payload, result)
-            has_values = mode is True and definition is not None and definition.may_keep_results
+            has_values = mode is True and definition is not None and definition.keep_ms is not None
             if result is not None and (not has_values or len(result) > max_bytes):
                 result = None
             steps = None
-            if job.attachments and (journal := job.find(RecordedSteps)) and journal.records:
-                # A job often returns the value of one of its steps. If the result may not be recorded, `has_values`
-                # therefore leaves out the values of the steps too.
-                records, has_checkpoint = list(journal.records.values()), job.checkpoint_data is not None
-                if has_secrets:
-                    records = [hide_in_record(record, job.secrets) for record in records]
-                steps = encode_journal(
-                    records, max_bytes=max_bytes, has_values=has_values, has_checkpoint=has_checkpoint
-                )
+            if job.attachments or job.last_report:
+                steps = self._encode_steps(job, has_secrets=bool(has_secrets), has_values=has_values)
             failures, job_id = job.earlier.failures, job.job_id.encode()
             if (keyring := self._keyring).encrypts:
                 plain, stored = job.ciphertext or (None, None)
@@ -177,6 +171,18 @@ class HistoryWriter:
             )
         calls = self._encode(recorded, rows, self._origin_s()) if recorded else []
         return [*calls, (unrecorded, b"")] if unrecorded else calls
+
+    def _encode_steps(self, job: ActiveJob, *, has_secrets: bool, has_values: bool) -> bytes | None:
+        """Encode a job's steps and its last progress report, if it has either."""
+        steps, max_bytes = None, self._max_value_bytes
+        if (journal := job.find(RecordedSteps)) and journal.records:
+            # A job often returns the value of one of its steps. If the result may not be recorded, `has_values`
+            # therefore leaves out the values of the steps too.
+            records, has_checkpoint = list(journal.records.values()), job.checkpoint_data is not None
+            if has_secrets:
+                records = [hide_in_record(record, job.secrets) for record in records]
+            steps = encode_journal(records, max_bytes=max_bytes, has_values=has_values, has_checkpoint=has_checkpoint)
+        return add_report(steps, job.last_report) if has_values and 0 < len(job.last_report) <= max_bytes else steps
 
     def _without_secrets(
         self, job: ActiveJob, payload: bytes | None, result: bytes | None
@@ -210,6 +216,11 @@ class HistoryWriter:
     def _origin_s(self) -> float:
         """Return the Unix time at which the monotonic clock was zero."""
         return self._clock.unix_ms() / 1000 - SYSTEM_CLOCK.monotonic()
+
+
+def report_ttl_ms(job: ActiveJob, completion: Completion) -> int:
+    """Return how long a completed job keeps its last progress report, with a result that may be empty, or else 0."""
+    return (completion.result_ttl_ms if job.request is None else job.request.definition.keep_ms) or 0
 
 
 def _lists_secrets(job: ActiveJob) -> bool:
@@ -249,7 +260,9 @@ class StorageMeter:
             results = self._results.pop((keys, task), None) or _Results()
             for job in group:
                 action = job.action
-                if type(action) is Completion and action.result is not None and action.result_ttl_ms:
+                if job.last_report and type(action) is Completion and (ttl_ms := report_ttl_ms(job, action)):
+                    name, size = str(job.job_id), len(action.result or b"") + len(job.last_report)
+                elif type(action) is Completion and action.result is not None and action.result_ttl_ms:
                     name, size, ttl_ms = str(job.job_id), len(action.result), action.result_ttl_ms
                 else:
                     name, size, ttl_ms = str(job.job_id)[:_RECEIPT_PREFIX_LENGTH], _RECEIPT_BYTES, DEFAULT_RESULT_TTL_MS

@@ -506,6 +506,7 @@ class JobPreparer:
             )
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint
+            job.last_report = info.progress or b""
             # The job was cancelled or has failed for good, and `ending` is its final error. It only runs again to undo
             # its durable steps.
             if ending is not None:

@@ -1,6 +1,7 @@
 """Sends the progress that a running task reports to the server.
 
-Progress is not worth failing a job for. A long message is cut. A report that cannot be sent is dropped and counted.
+Progress is not worth failing a job for. A long message is cut. A report that cannot be sent is dropped and counted,
+but if it is the job's last, the job's completion takes it along.
 """
 
 import asyncio
@@ -42,9 +43,11 @@ class ProgressSender:
         """Send progress for a job, or for each job of a batch. A rejected fencing token marks a job as lost."""
         data = fit_progress(job, data)
         for member in job.members:
+            _remember(member, data)
             if not self._is_backing_off():
                 with self._drop_on_error(member):
-                    _check_lease(member, self._queue.run_sync(update_progress, member.job_id, data, token=member.token))
+                    verdict = self._queue.run_sync(update_progress, member.job_id, data, token=member.token)
+                    _record_verdict(member, data, verdict)
 
     async def aupdate(self, job: ActiveJob, data: bytes) -> None:
         """Asynchronous version of `update`."""
@@ -52,9 +55,10 @@ class ProgressSender:
         await asyncio.gather(*(self._aupdate_one(member, data) for member in job.members))
 
     async def _aupdate_one(self, job: ActiveJob, data: bytes) -> None:
+        _remember(job, data)
         if not self._is_backing_off():
             with self._drop_on_error(job):
-                _check_lease(job, await self._queue.run(update_progress, job.job_id, data, token=job.token))
+                _record_verdict(job, data, await self._queue.run(update_progress, job.job_id, data, token=job.token))
 
     def _is_backing_off(self) -> bool:
         """Return whether to skip this update because of a recent slow failure. If so, count it as dropped."""
@@ -108,6 +112,13 @@ def fit_progress(job: ActiveJob, data: bytes) -> bytes:
     return msgspec.json.encode(report)
 
 
-def _check_lease(job: ActiveJob, verdict: object) -> None:
+def _remember(job: ActiveJob, data: bytes) -> None:
+    if len(data) <= MAX_PROGRESS_BYTES:  # A generator can yield more, which is dropped.
+        job.last_report = job.unsent_report = data
+
+
+def _record_verdict(job: ActiveJob, data: bytes, verdict: object) -> None:
+    if job.unsent_report is data:  # Another thread may have made a newer report.
+        job.unsent_report = b""
     if isinstance(verdict, Gone | Stale):
         job.lease.reject_update()

@@ -13,6 +13,7 @@ from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus, decode_progress_data
 from echomq.features.admin.inspection.status import add_limits, add_position, status_from_row
 from echomq.features.history.lookup_aio import find_completed, find_job
+from echomq.features.history.record import stored_report
 from echomq.features.queue_clients.base_aio import pin, router_of
 from echomq.features.queue_clients.jobs_aio import AsyncJobs
 from echomq.features.queue_clients.reconcile_aio import find_miscounts
@@ -23,7 +24,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.lanes.calls import get_lane
 from echomq.protocol.limits.calls import get_limits
-from echomq.protocol.queries.calls import get_position, overview
+from echomq.protocol.queries.calls import get_position, get_tombstone, overview
 from echomq.protocol.queries.records import Position
 from echomq.protocol.states import SetName, StoredState
 from echomq.protocol.waits import WaitKind
@@ -62,7 +63,7 @@ class AsyncStatusReader:
         state = await jobs.get_state(job_id)
         row = Absent(job_id) if state is StoredState.ABSENT else await jobs.get_job(job_id)
         if isinstance(row, Absent):
-            return await self._add_workflow(jobs.keys, await self._terminal_status(searched, job_id))
+            return await self._add_workflow(jobs.keys, await self._terminal_status(searched, jobs.keys, job_id))
         if names:
             check_task(row.payload, job_id, names)
         status = status_from_row(jobs.queue, row, state)
@@ -87,17 +88,18 @@ class AsyncStatusReader:
             return status
         return replace(status, workflow=await self._runner.run(get_workflow(keys, status.job_id)))
 
-    async def _terminal_status(self, jobs: AsyncJobs, job_id: JobId) -> JobStatus:
-        """Return the status of a job that has no row."""
+    async def _terminal_status(self, jobs: AsyncJobs, keys: QueueKeys, job_id: JobId) -> JobStatus:
+        """Return the status of a job that has no row. `keys` are those of the shard in which it was located."""
         match await jobs.get_result(job_id):
-            case Finished(attempts=attempts):
+            case Finished(attempts=attempts, progress=progress):
                 # A result counts every claim by a worker. Only the history knows how many claims started the task.
                 if attempts > 1 and (record := await find_completed(jobs, job_id)) is not None:
                     attempts = record.attempt_count
-                return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=attempts)
+                return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=attempts, progress=progress)
             case Failed(is_cancelled=True):
                 if (job := await find_job(job_id, [jobs])) is None:
                     return JobStatus(job_id=job_id, state=JobState.ABSENT)
+                tombstone = await self._runner.run(get_tombstone(keys, job_id))
                 return JobStatus(
                     job_id=job_id,
                     state=job.state,
@@ -106,13 +108,15 @@ class AsyncStatusReader:
                     queue=job.queue,
                     task=job.task,
                     lane=job.lane,
+                    progress=None if isinstance(tombstone, Absent) else tombstone.progress,
                 )
             case Failed(error=error, attempts=attempts):
                 return JobStatus(job_id=job_id, state=JobState.DEAD, attempts=attempts, error=error)
             case _:
                 if (record := await find_completed(jobs, job_id)) is None:
                     return JobStatus(job_id=job_id, state=JobState.ABSENT)
-                return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=record.attempt_count)
+                attempts, progress = record.attempt_count, stored_report(record)
+                return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=attempts, progress=progress)
 
     async def _add_queue_state(self, keys: QueueKeys, status: JobStatus, set_name: SetName) -> JobStatus:
         """Add the job's position or deadline, and whatever may keep it from running."""

@@ -14,6 +14,7 @@ from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus, decode_progress_data
 from echomq.features.admin.inspection.status import add_limits, add_position, status_from_row
 from echomq.features.history.lookup_sync import find_completed, find_job
+from echomq.features.history.record import stored_report
 from echomq.features.queue_clients.base_sync import pin, router_of
 from echomq.features.queue_clients.jobs_sync import Jobs
 from echomq.features.queue_clients.reconcile_sync import find_miscounts
@@ -24,7 +25,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.lanes.calls import get_lane
 from echomq.protocol.limits.calls import get_limits
-from echomq.protocol.queries.calls import get_position, overview
+from echomq.protocol.queries.calls import get_position, get_tombstone, overview
 from echomq.protocol.queries.records import Position
 from echomq.protocol.states import SetName, StoredState
 from echomq.protocol.waits import WaitKind
@@ -63,7 +64,7 @@ class SyncStatusReader:
         state = jobs.get_state(job_id)
         row = Absent(job_id) if state is StoredState.ABSENT else jobs.get_job(job_id)
         if isinstance(row, Absent):
-            return self._add_workflow(jobs.keys, self._terminal_status(searched, job_id))
+            return self._add_workflow(jobs.keys, self._terminal_status(searched, jobs.keys, job_id))
         if names:
             check_task(row.payload, job_id, names)
         status = status_from_row(jobs.queue, row, state)
@@ -88,17 +89,18 @@ class SyncStatusReader:
             return status
         return replace(status, workflow=self._runner.run(get_workflow(keys, status.job_id)))
 
-    def _terminal_status(self, jobs: Jobs, job_id: JobId) -> JobStatus:
-        """Return the status of a job that has no row."""
+    def _terminal_status(self, jobs: Jobs, keys: QueueKeys, job_id: JobId) -> JobStatus:
+        """Return the status of a job that has no row. `keys` are those of the shard in which it was located."""
         match jobs.get_result(job_id):
-            case Finished(attempts=attempts):
+            case Finished(attempts=attempts, progress=progress):
                 # A result counts every claim by a worker. Only the history knows how many claims started the task.
                 if attempts > 1 and (record := find_completed(jobs, job_id)) is not None:
                     attempts = record.attempt_count
-                return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=attempts)
+                return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=attempts, progress=progress)
             case Failed(is_cancelled=True):
                 if (job := find_job(job_id, [jobs])) is None:
                     return JobStatus(job_id=job_id, state=JobState.ABSENT)
+                tombstone = self._runner.run(get_tombstone(keys, job_id))
                 return JobStatus(
                     job_id=job_id,
                     state=job.state,
@@ -107,13 +109,15 @@ class SyncStatusReader:
                     queue=job.queue,
                     task=job.task,
                     lane=job.lane,
+                    progress=None if isinstance(tombstone, Absent) else tombstone.progress,
                 )
             case Failed(error=error, attempts=attempts):
                 return JobStatus(job_id=job_id, state=JobState.DEAD, attempts=attempts, error=error)
             case _:
                 if (record := find_completed(jobs, job_id)) is None:
                     return JobStatus(job_id=job_id, state=JobState.ABSENT)
-                return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=record.attempt_count)
+                attempts, progress = record.attempt_count, stored_report(record)
+                return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=attempts, progress=progress)
 
     def _add_queue_state(self, keys: QueueKeys, status: JobStatus, set_name: SetName) -> JobStatus:
         """Add the job's position or deadline, and whatever may keep it from running."""

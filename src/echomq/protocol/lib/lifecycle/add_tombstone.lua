@@ -27,7 +27,8 @@ end
 
 local function add_tombstone(base, id, reason)
   local index_key, key, now = base .. 'cancelled', base .. 'cancelled:' .. id, now_ms()
-  local job = read_fields(base .. 'job:' .. id, 'attempts', 'unstarted_claims', 'group', 'payload', 'watchers')
+  local job =
+    read_fields(base .. 'job:' .. id, 'attempts', 'unstarted_claims', 'group', 'payload', 'watchers', 'progress')
   local text = reason == '' and 'cancelled' or 'cancelled: ' .. reason
   delete_tombstone(base, id)
   count_ending(base, 'cancelled')
@@ -56,6 +57,9 @@ local function add_tombstone(base, id, reason)
       job.unstarted_claims or '0',
       unpack(job.group and { 'group', job.group } or {})
     )
+    if job.progress then
+      redis.call('HSET', key, 'progress', job.progress)
+    end
     local expires_at = format_int(now + TOMBSTONE_TTL_MS)
     redis.call('ZADD', index_key, expires_at, id)
     redis.call('PEXPIREAT', key, expires_at) -- Producers cancel jobs, and only the worker role has PEXPIRE.
