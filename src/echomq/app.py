@@ -86,6 +86,7 @@ from echomq.serialization.secrets import check_registered_class
 
 if TYPE_CHECKING:
     from echomq.engine.session.session import Session
+    from echomq.engine.tasks.handle import JobHandle
     from echomq.features.admin.bulk.aio import AsyncBulk
     from echomq.features.admin.bulk.sync import Bulk
     from echomq.features.admin.inspection.inspector_aio import AsyncInspector
@@ -936,6 +937,24 @@ class EchoMQ:
     def aaudit_log(self) -> AsyncAuditLog:
         """Asynchronous version of `audit_log`."""
         return self._state.backend.aio.audit_log
+
+    def handle(self, job_id: JobId | str) -> JobHandle[Any]:
+        """Return a handle for a job of any task, or for a workflow, given only the id. Does not contact the server.
+
+        The handle's first request searches the application's namespace. The handle opens any job, so check first that
+        the user may see this one. A malformed id counts as an unknown id: the state is `absent`, and `result` raises
+        `ResultNotFoundError`. A job that was moved to another queue within the last day leads to its copy.
+
+        The result has the task's return type. `result` raises `DecodeError` if this process has not registered the
+        task, or if the task of a completed job is no longer known, as with `history=False`.
+
+        A running workflow has the state `awaiting_children`, and its progress is the share of its finished nodes. If
+        the workflow fails or is cancelled, `result` raises `WorkflowFailedError`.
+
+        Args:
+            job_id: Any string, such as a part of a URL.
+        """
+        return self._state.backend.lookup.handle(job_id)
 
     def workflow_handle(self, workflow_id: JobId | str, *, queue: str | None = None) -> WorkflowHandle[Any]:
         """Return a handle for an existing workflow. Does not contact the server.

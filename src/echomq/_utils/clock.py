@@ -6,6 +6,7 @@ standard library's equivalents. `use_sources` can therefore run the whole packag
 The local clock is only used for ids, backoff and client-side timeouts. Leases and due times use the server's clock.
 """
 
+import math
 import random
 import time
 from collections.abc import Callable, Iterator
@@ -127,6 +128,23 @@ class _SystemRandom:
 
 SYSTEM_CLOCK: Final = _SystemClock()
 SYSTEM_RANDOM: Final = _SystemRandom()
+
+
+class IdleTimer:
+    """Measures whether `interval_ms` have passed since the last activity. Without an interval, it is never due."""
+
+    def __init__(self, interval_ms: int | None) -> None:
+        self._interval_s = math.inf if interval_ms is None else interval_ms / 1000
+        self.restart()
+
+    def restart(self) -> None:
+        """Record an activity."""
+        self._due_at = SYSTEM_CLOCK.monotonic() + self._interval_s
+
+    @property
+    def remaining_s(self) -> float:
+        """The time until the timer is due, or 0 if it is."""
+        return max(self._due_at - SYSTEM_CLOCK.monotonic(), 0)
 
 
 @contextmanager

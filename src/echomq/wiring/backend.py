@@ -15,7 +15,7 @@ import asyncio
 import math
 from collections.abc import AsyncGenerator, Generator
 from contextlib import aclosing, suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from echomq._utils.blocking import blocking_client
@@ -34,7 +34,7 @@ from echomq.engine.session.results.diagnostics import (
 from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.status import JobChanged, JobEvent
-from echomq.errors import EchoMQError
+from echomq.errors import EchoMQError, ResultTimeoutError
 from echomq.features.admin.bulk.aio import AsyncBulk
 from echomq.features.admin.bulk.sync import Bulk
 from echomq.features.admin.inspection.inspector_aio import AsyncInspector
@@ -49,6 +49,12 @@ from echomq.features.events.job_stream import astream_events, stream_events
 from echomq.features.events.subscription import AsyncSubscription, Subscription
 from echomq.features.history.lookup_aio import AsyncHistory
 from echomq.features.history.lookup_sync import History
+from echomq.features.lookup.backend import LookupBackend
+from echomq.features.lookup.finder_aio import AsyncFinder
+from echomq.features.lookup.finder_sync import SyncFinder
+from echomq.features.lookup.handle import UNKNOWN_TASK
+from echomq.features.lookup.requests_aio import AsyncLookupRequests
+from echomq.features.lookup.requests_sync import SyncLookupRequests
 from echomq.features.output.reader import afollow_output, follow_output
 from echomq.features.queue_clients.consumer_aio import AsyncConsumerClient
 from echomq.features.queue_clients.consumer_sync import ConsumerClient
@@ -123,6 +129,7 @@ class ClientBackend:
             settings.registry,
             output=self.output,
             aoutput=self.aoutput,
+            add_handle_types=lambda types: self.lookup.add_handle_type(types),  # noqa: PLW0108 - `lookup` is lazy
         )
         self._row_sender = RowSender(
             self.sync.runner,
@@ -215,22 +222,40 @@ class ClientBackend:
         outcome = decrypt_verdict(self.sessions.keyring, state or await self._afinal_check(handle))
         return await self.aio.read_outcome(handle, outcome)
 
-    def events(self, handle: JobHandle[Any]) -> Generator[JobEvent, None, None]:
-        """Stream the job's events until it finishes."""
-        if status := self.sync.unsent_status(handle):
-            yield JobChanged(status)
-            self.deferred_jobs.wait(handle.job_id)
-        handle = self.sync.locate(handle)
-        yield from stream_events(self.sessions, lambda _: self.sync.possible_keys(handle), handle, self.sync.read_phase)
+    @cached_property
+    def lookup(self) -> LookupBackend:
+        """The backend of the handles that know only an id."""
+        sync, aio, registry = self.sync, self.aio, self.settings.registry
+        finder = SyncFinder(sync.runner, sync.directory, self, sync.jobs, lambda: registry.used_queues)
+        afinder = AsyncFinder(aio.runner, aio.directory, self, aio.jobs, lambda: registry.used_queues)
+        return LookupBackend(
+            SyncLookupRequests(finder, self, registry, sync.workflows),
+            AsyncLookupRequests(afinder, self, registry, aio.workflows),
+            self,
+            registry.reference(UNKNOWN_TASK, queue="default", version=1),
+        )
 
-    async def aevents(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
-        """Asynchronous version of `events`."""
-        if status := self.sync.unsent_status(handle):
+    def events(self, handle: JobHandle[Any], keepalive_ms: int | None) -> Generator[JobEvent, None, None]:
+        """Stream the job's events until it finishes."""
+        while status := self.sync.unsent_status(handle):
             yield JobChanged(status)
-            await self.deferred_jobs.await_(handle.job_id)
+            with suppress(ResultTimeoutError):
+                self.deferred_jobs.wait(handle.job_id, keepalive_ms)
+        handle = self.sync.locate(handle)
+        yield from stream_events(
+            self.sessions, lambda _: self.sync.possible_keys(handle), handle, self.sync.read_phase, keepalive_ms
+        )
+
+    async def aevents(self, handle: JobHandle[Any], keepalive_ms: int | None) -> AsyncGenerator[JobEvent, None]:
+        """Asynchronous version of `events`."""
+        while status := self.sync.unsent_status(handle):
+            yield JobChanged(status)
+            with suppress(ResultTimeoutError):
+                await self.deferred_jobs.await_(handle.job_id, keepalive_ms)
         handle = await self.aio.locate(handle)
         keys = await self._await_for_keys(handle)
-        async with aclosing(astream_events(self.sessions.current, keys, handle, self.aio.read_phase)) as events:
+        events = astream_events(self.sessions.current, keys, handle, self.aio.read_phase, keepalive_ms)
+        async with aclosing(events):
             async for event in events:
                 yield event
 

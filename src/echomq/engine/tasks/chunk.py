@@ -40,8 +40,12 @@ class Chunk:
         The event's id is the cursor, and its data is the JSON object `{"type": ..., "part": ..., "value": ...}`. Times
         become ISO 8601, bytes Base64, sets lists, models objects, and other values that JSON lacks their `str`.
         """
-        data = json.dumps({"type": self.type, "part": self.part, "value": _to_json(self.value)})
-        return f"id: {self.cursor}\ndata: {data}\n\n"
+        return f"id: {self.cursor}\n{format_sse(type=self.type, part=self.part, value=self.value)}"
+
+
+def format_sse(**fields: object) -> str:
+    """Return a server-sent event whose data is a JSON object. JSON escapes line breaks, so the data is one line."""
+    return f"data: {json.dumps(_to_json(fields))}\n\n"
 
 
 def _to_json(value: Any) -> object:

@@ -40,7 +40,7 @@ CancelResult = Cancelled | CancelRequested | AlreadyDead | Gone | Locked | Defer
 
 
 class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, repr_omit_defaults=True):
-    """A reference to an enqueued job, returned by `Task.enqueue` and `Task.handle`.
+    """A reference to an enqueued job, returned by `Task.enqueue`, `Task.handle` and `EchoMQ.handle`.
 
     Handles are equal if they refer to the same job in the same queue. Methods that contact the server can raise
     `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`. They raise `ValidationError` if the job belongs
@@ -174,18 +174,23 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         )
 
     @shielded_iterator
-    def events(self) -> Generator["JobEvent", None, None]:
+    def events(self, *, keepalive: Duration | None = None) -> Generator["JobEvent", None, None]:
         """Stream the job's state changes and progress until it finishes.
 
-        The first event is the current status and the last is the final status. Progress events use pub/sub, so
-        they are missed while disconnected, over RESP2, or without ACL access to the queue's channels. Use
-        `contextlib.closing` if you might stop iterating early, because each stream has its own connection.
-        """
-        return self._require_backend().events(unguarded(self))
+        The first event is the current status and the last is the final status. Progress reports use pub/sub, so they
+        are missed while disconnected, over RESP2, or without ACL access to the queue's channels. The latest report then
+        arrives within about three seconds. Use `contextlib.closing` if you might stop iterating early, because each
+        stream has its own connection.
 
-    def aevents(self) -> AsyncGenerator["JobEvent", None]:
+        Args:
+            keepalive: Repeat the current status whenever nothing has happened for this long, in seconds or as a
+                timedelta. If the server is unreachable and there is no status to repeat yet, raise the error instead.
+        """
+        return self._require_backend().events(unguarded(self), to_keepalive_ms(keepalive))
+
+    def aevents(self, *, keepalive: Duration | None = None) -> AsyncGenerator["JobEvent", None]:
         """Asynchronous version of `events`. The streams of an event loop share one connection."""
-        return self._require_backend().aevents(unguarded(self))
+        return self._require_backend().aevents(unguarded(self), to_keepalive_ms(keepalive))
 
     @shielded_iterator
     def output(self, *, after: str | None = None, keepalive: Duration | None = None) -> Generator[Chunk, None, None]:
@@ -317,11 +322,11 @@ class HandleBackend(Protocol):
         """The asyncio client."""
         ...
 
-    def events(self, handle: JobHandle[Any]) -> Generator["JobEvent", None, None]:
+    def events(self, handle: JobHandle[Any], keepalive_ms: int | None) -> Generator["JobEvent", None, None]:
         """Stream the job's events."""
         ...
 
-    def aevents(self, handle: JobHandle[Any]) -> AsyncGenerator["JobEvent", None]:
+    def aevents(self, handle: JobHandle[Any], keepalive_ms: int | None) -> AsyncGenerator["JobEvent", None]:
         """Asynchronous version of `events`."""
         ...
 
@@ -335,7 +340,7 @@ class HandleBackend(Protocol):
 
 
 def to_keepalive_ms(keepalive: Duration | None) -> int | None:
-    """Validate the `keepalive` of a reader of output."""
+    """Validate the `keepalive` of a stream of events or output."""
     return None if keepalive is None else to_ms("keepalive", keepalive, minimum=1)
 
 

@@ -18,6 +18,7 @@ import msgspec
 from echomq._utils.clock import format_unix_ms
 from echomq._utils.redaction import ENCRYPTED, redact
 from echomq._utils.text import ellipsize, pluralize
+from echomq.engine.tasks.chunk import format_sse
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.tasks.states import JobState, is_stored_as_scheduled
 from echomq.errors import COMPENSATED, UNDO_INCOMPLETE, UNFINISHED_MOVE, ending_detail, is_expiry
@@ -214,12 +215,30 @@ class JobStatus:
 
 @dataclass(frozen=True, slots=True)
 class JobChanged:
-    """The job's state or attempt number changed.
+    """The job's state or attempt number changed, or `keepalive` has passed without an event.
 
     State is polled twice per second and after other events, so a short job can go straight from pending to completed.
     """
 
     status: JobStatus
+
+    def to_sse(self) -> str:
+        """Return the status as a server-sent event, for the `onmessage` handler of an `EventSource`.
+
+        The event's data is a JSON object whose `type` is "status". It has `state`, `attempts`, `done`, and the
+        `fraction`, `message` and `data` of the last report. `done` is true in the last event of the stream. Errors,
+        arguments, results and the names of tasks, queues, workers and servers are left out.
+        """
+        status = self.status
+        return format_sse(
+            type="status",
+            state=status.state.value,
+            attempts=status.attempts,
+            done=status.state.is_terminal,
+            fraction=status.fraction,
+            message=status.message,
+            data=status.data,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,6 +267,14 @@ class JobProgressed:
     def value(self) -> object:
         """The same as `data`, but as plain JSON in which types such as `datetime` have not been restored."""
         return parse_progress(self.progress).value
+
+    def to_sse(self) -> str:
+        """Return the report as a server-sent event, for the `onmessage` handler of an `EventSource`.
+
+        The event's data is a JSON object whose `type` is "progress", with `fraction`, `message` and `data`. Values that
+        JSON lacks are converted as in `Chunk.to_sse`.
+        """
+        return format_sse(type="progress", fraction=self.fraction, message=self.message, data=self.data)
 
 
 JobEvent = JobChanged | JobProgressed

@@ -2,7 +2,8 @@
 
 The stream has two sources. Progress reports arrive through pub/sub, on the events channel of the job's queue. Changes
 of state are found by polling twice a second. The async version also waits for the job's result, and so notices the end
-without waiting for the next poll.
+without waiting for the next poll. Pub/sub can lose a report, so the status of a running job is also read after a while
+without reports.
 """
 
 import asyncio
@@ -10,9 +11,10 @@ import logging
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from typing import Any, Final, assert_never
 
-from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.clock import SYSTEM_CLOCK, IdleTimer
 from echomq._utils.event_loop import wait_event
 from echomq._utils.interrupts import limit_wait
 from echomq.engine.session.encryption import decrypt_verdict
@@ -32,8 +34,71 @@ _log: Final = logging.getLogger("echomq.results")
 
 # No event is published when a worker claims a job, so changes of state are detected by polling.
 _POLL_INTERVAL_S: Final = 0.5
+_REFRESH_INTERVAL_MS: Final = 2_500
 # Further events are dropped, with a warning, until the consumer catches up.
 _MAX_BUFFERED_EVENTS: Final = 10_000
+
+
+class StreamState:
+    """Decides which events a stream yields, given the statuses and the reports that it receives. No I/O.
+
+    Attributes:
+        has_ended: Whether the final status has been returned.
+    """
+
+    def __init__(self, keepalive_ms: int | None) -> None:
+        self._keepalive = IdleTimer(keepalive_ms)
+        self.has_ended = False
+        self._refresh = IdleTimer(_REFRESH_INTERVAL_MS)
+        self._status: JobStatus | None = None  # Includes the latest report.
+        self._polled: JobProgressed | None = None  # A report that a poll has found, and pub/sub may still deliver.
+
+    @property
+    def needs_refresh(self) -> bool:
+        """Whether the job is running, and may have sent a report that was lost."""
+        return self._status is not None and self._status.state is JobState.ACTIVE and not self._refresh.remaining_s
+
+    @property
+    def wait_s(self) -> float:
+        """How long to wait for a report before the next poll."""
+        return _POLL_INTERVAL_S if self._status is None else min(_POLL_INTERVAL_S, self._keepalive.remaining_s)
+
+    @contextmanager
+    def tolerate_outage(self) -> Iterator[None]:
+        """Suppress a transient error, unless a keepalive is due and there is no status to repeat."""
+        try:
+            yield
+        except EchoMQError as error:
+            if not error.is_transient or (self._status is None and not self._keepalive.remaining_s):
+                raise
+
+    def advance(self, status: JobStatus | None, reports: list[JobProgressed]) -> list[JobEvent]:
+        """Return the next events, given the status if it has been read, and the reports that have arrived."""
+        if reports:
+            reports, self._polled = reports[1:] if reports[0] == self._polled else reports, None
+        if reports or status is not None:
+            self._refresh.restart()
+        last = self._status
+        if status is not None and status.state.is_terminal:
+            self.has_ended = True
+            return [JobChanged(status)] if last is None else [*reports, JobChanged(status)]
+        events: list[JobEvent] = []
+        if status is None:
+            if (status := last) is None:
+                return []  # The first event has to be a status, which will include the latest report.
+        elif last is None or (last.state, last.attempts) != (status.state, status.attempts):
+            events.append(JobChanged(status))
+        elif not reports and status.progress and status.progress != last.progress:
+            self._polled = JobProgressed(status.progress.decode(errors="replace"), status.data)
+            events.append(self._polled)
+        events += reports
+        if reports:
+            status = replace(status, progress=reports[-1].progress.encode(), data=reports[-1].data)
+        self._status = status
+        if events or not self._keepalive.remaining_s:
+            self._keepalive.restart()
+            return events or [JobChanged(status)]
+        return []
 
 
 def stream_events(
@@ -41,38 +106,39 @@ def stream_events(
     list_keys: Callable[[str], Sequence[QueueKeys]],
     handle: JobHandle[Any],
     read_phase: Callable[[JobHandle[Any]], object],
+    keepalive_ms: int | None,
 ) -> Generator[JobEvent, None, None]:
     """Yield a job's state changes and progress updates until it finishes.
 
     `read_phase` is a cheap poll whose result changes with the job's state. Reading the status transfers the payload, so
-    that is only done when `read_phase` returns None or something new.
+    that is only done when `read_phase` returns None or something new, or when a report may have been lost.
     """
-    buffer = _EventBuffer(handle.queue, handle)
-    last: JobStatus | None = None
+    buffer, stream = _EventBuffer(handle.queue, handle), StreamState(keepalive_ms)
     last_phase = None
     with closing(Subscription(sessions, list_keys, [handle.queue], types=None, on_gap=lambda _: None)) as subscription:
         _receive(subscription, buffer, 0)  # Subscribe before the first poll.
         while True:
             status = None
-            with _tolerate_outage():
-                if (phase := read_phase(handle)) is None or phase != last_phase:
+            with stream.tolerate_outage():
+                if (phase := read_phase(handle)) is None or phase != last_phase or stream.needs_refresh:
                     status, last_phase = handle.status(), phase
-            if status is not None and status.state.is_terminal:
-                _receive(subscription, buffer, 0)
-                yield from (*buffer.drain(), JobChanged(status))
+            if status is not None:
+                _receive(subscription, buffer, 0)  # Catch up with the reports that preceded the status.
+            yield from stream.advance(status, buffer.drain())
+            if stream.has_ended:
                 return
-            if status is not None and _has_changed(last, status):
-                last = status
-                yield JobChanged(status)
-            yield from buffer.drain()
-            _receive(subscription, buffer, limit_wait(_POLL_INTERVAL_S))
+            _receive(subscription, buffer, limit_wait(stream.wait_s))
 
 
 async def astream_events(
-    session: Session, keys: QueueKeys, handle: JobHandle[Any], read_phase: Callable[[JobHandle[Any]], Awaitable[object]]
+    session: Session,
+    keys: QueueKeys,
+    handle: JobHandle[Any],
+    read_phase: Callable[[JobHandle[Any]], Awaitable[object]],
+    keepalive_ms: int | None,
 ) -> AsyncGenerator[JobEvent, None]:
     """Asynchronous version of `stream_events`."""
-    buffer = _EventBuffer(keys.queue, handle)
+    buffer, stream = _EventBuffer(keys.queue, handle), StreamState(keepalive_ms)
     waiter = await session.aresult_waiter(keys)
     waiter.pubsub.add_handler(keys.events, buffer.handle_message)
     finished = asyncio.ensure_future(waiter.wait(keys, handle.job_id))
@@ -80,31 +146,31 @@ async def astream_events(
     try:
         with suppress(EchoMQError):  # Polling still works, and the waiter resubscribes after a reconnect.
             await waiter.pubsub.subscribe()
-        last: JobStatus | None = None
-        status: JobStatus | None = None
         last_phase = None
-        # Loop until the waiter has the job's outcome, which the `else` turns into the final status. If the waiter
-        # reports `Gone`, the job may have been moved or still be in the transactional outbox. Only the job's status
-        # shows that, so keep polling until the status is terminal.
-        while not (is_gone := finished.done()) or isinstance(finished.result(), Gone):
+        while True:
             buffer.changed.clear()
-            status = None
-            with _tolerate_outage():
-                if (phase := await read_phase(handle)) is None or phase != last_phase or is_gone:
+            status, outcome = None, finished.result() if finished.done() else None
+            with stream.tolerate_outage():
+                if (
+                    (phase := await read_phase(handle)) is None
+                    or phase != last_phase
+                    or stream.needs_refresh
+                    or outcome
+                ):
                     status, last_phase = await handle.astatus(), phase
-            if status is not None and status.state.is_terminal and is_gone:
-                break
-            if status is not None and not status.state.is_terminal and _has_changed(last, status):
-                last = status
-                yield JobChanged(status)
-            for event in buffer.drain():
+            is_final = status is not None and status.state.is_terminal
+            if outcome is None:
+                # The waiter hears of the end on the connection that delivers the reports, and so after the last report.
+                status = None if is_final else status
+            elif not isinstance(outcome, Gone) and not (status and is_final and status.state is not JobState.ABSENT):
+                # The job has left no record, or has been retried since. After `Gone`, it may instead have been moved
+                # or still be in the transactional outbox, which only the status shows.
+                status = _final_status(decrypt_verdict(handle.definition.get_keyring(), outcome))
+            for event in stream.advance(status, buffer.drain()):
                 yield event
-            await wait_event(buffer.changed, _POLL_INTERVAL_S)
-        else:
-            status = _final_status(decrypt_verdict(handle.definition.get_keyring(), finished.result()))
-        for event in buffer.drain():
-            yield event
-        yield JobChanged(status)
+            if stream.has_ended:
+                return
+            await wait_event(buffer.changed, stream.wait_s)
     finally:
         waiter.pubsub.remove_handler(keys.events, buffer.handle_message)
         if not finished.cancel():
@@ -121,7 +187,7 @@ class _EventBuffer:
         self._job_id = handle.job_id
         self._keyring = handle.definition.get_keyring()
         self._types = handle.definition.schema.types
-        self._events: deque[JobEvent] = deque()
+        self._events: deque[JobProgressed] = deque()
         self._dropped = 0
 
     def handle_message(self, message: bytes) -> None:
@@ -138,7 +204,7 @@ class _EventBuffer:
             report = event.fields["progress"]
             self._append(JobProgressed(report, decode_progress_data(report, self._types)))
 
-    def drain(self) -> list[JobEvent]:
+    def drain(self) -> list[JobProgressed]:
         """Return and clear the buffered events."""
         if self._dropped:
             _log.warning("Dropped %d events of job %s because the consumer is too slow", self._dropped, self._job_id)
@@ -147,7 +213,7 @@ class _EventBuffer:
         self._events.clear()
         return events
 
-    def _append(self, event: JobEvent) -> None:
+    def _append(self, event: JobProgressed) -> None:
         if len(self._events) < _MAX_BUFFERED_EVENTS:
             self._events.append(event)
         else:
@@ -168,19 +234,6 @@ def _receive(subscription: Subscription, buffer: _EventBuffer, timeout_s: float)
     except EchoMQError:  # Polling still works, and the next call subscribes again.
         SYSTEM_CLOCK.sleep(max(0, deadline - SYSTEM_CLOCK.monotonic()))
     buffer.changed.clear()
-
-
-@contextmanager
-def _tolerate_outage() -> Iterator[None]:
-    try:
-        yield
-    except EchoMQError as error:
-        if not error.is_transient:
-            raise
-
-
-def _has_changed(last: JobStatus | None, status: JobStatus) -> bool:
-    return last is None or (last.state, last.attempts) != (status.state, status.attempts)
 
 
 def _final_status(terminal: TerminalState) -> JobStatus:

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Generator
 from contextlib import ExitStack, closing, suppress
 from typing import Any, Final
 
-from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.clock import SYSTEM_CLOCK, IdleTimer
 from echomq._utils.event_loop import wait_event
 from echomq._utils.interrupts import limit_wait
 from echomq.connector.aio.pubsub import AsyncPubSub
@@ -31,26 +31,11 @@ _SUBSCRIBED_POLL_INTERVAL_S: Final = 5.0
 _SUBSCRIBING: Final[set[asyncio.Task[Any]]] = set()
 
 
-class _KeepAlive:
-    """The timer for the `IDLE` chunk, which a reader yields after `interval_ms` without output."""
-
-    def __init__(self, interval_ms: int | None) -> None:
-        self._interval_s = math.inf if interval_ms is None else interval_ms / 1000
-        self.restart()
-
-    def restart(self) -> None:
-        self._due_at = SYSTEM_CLOCK.monotonic() + self._interval_s
-
-    @property
-    def remaining_s(self) -> float:
-        return max(self._due_at - SYSTEM_CLOCK.monotonic(), 0)
-
-
 def follow_output(
     sessions: SessionManager, reader: SyncOutputReader, keepalive_ms: int | None
 ) -> Generator[Chunk, None, None]:
     """Yield a job's chunks until it has ended."""
-    keepalive = _KeepAlive(keepalive_ms)
+    keepalive = IdleTimer(keepalive_ms)
     pubsub: SyncPubSub | None = None
     subscribed: bytes | None = None
     with ExitStack() as stack:
@@ -88,7 +73,7 @@ async def afollow_output(
     sessions: SessionManager, reader: AsyncOutputReader, keepalive_ms: int | None
 ) -> AsyncGenerator[Chunk, None]:
     """Asynchronous version of `follow_output`."""
-    keepalive = _KeepAlive(keepalive_ms)
+    keepalive = IdleTimer(keepalive_ms)
     with closing(_Listener(sessions)) as listener:
         while True:
             listener.changed.clear()

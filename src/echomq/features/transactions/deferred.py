@@ -30,7 +30,7 @@ from echomq.engine.session.connections import IS_ACCEPTED
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import ResultTimeoutError, UsageError
-from echomq.features.transactions.rows import OutboxRow
+from echomq.features.transactions.rows import OutboxRow, RowData
 from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -112,6 +112,10 @@ class Outbox(Protocol):
 
     def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:
         """Return a deferral that stores jobs from outside a transaction, or None to send them directly. Blocks."""
+        ...
+
+    def find_stored(self, job_id: JobId) -> tuple[OutboxRow, RowData] | None:
+        """Return the committed row of a job or workflow that has yet to be sent, and the row's data. Blocks."""
         ...
 
     def send_stored(self, job_id: JobId, *, cancel: Collection[str] = ()) -> JobId | RowOutcome:

@@ -37,7 +37,7 @@ from echomq.errors import EchoMQError, InvalidTaskError
 from echomq.features.sharding.directory_sync import SyncShardDirectory
 from echomq.features.transactions.database import Database, Execute, GuardedDatabase, Obstacle, to_obstacle
 from echomq.features.transactions.deferred import DeferredSend, OutboxEntry, RowOutcome
-from echomq.features.transactions.rows import OutboxRow
+from echomq.features.transactions.rows import OutboxRow, RowData
 from echomq.features.transactions.selection import TransactionalStack
 from echomq.features.transactions.sender import LOG, RowSender
 from echomq.features.transactions.table import OutboxTable
@@ -276,6 +276,18 @@ class OutboxProducer:
                 raise
             return None
 
+    def _find_rows(self, job_id: JobId) -> list[OutboxRow]:
+        return [
+            row
+            for create in self._middleware.outbox_databases
+            for row in self._read(create, lambda table: table.find(job_id)) or ()
+        ]
+
+    def find_stored(self, job_id: JobId) -> tuple[OutboxRow, RowData] | None:
+        """Return the committed row of a job or workflow that has yet to be sent, and the row's data."""
+        rows = self._find_rows(job_id)
+        return (rows[0], self._sender.decode(rows[0])[1]) if rows else None
+
     def send_stored(self, job_id: JobId, *, cancel: Collection[str] = ()) -> JobId | RowOutcome:
         """Send the committed row of a job or workflow that the server does not know, if it has one.
 
@@ -292,11 +304,7 @@ class OutboxProducer:
             a relay may just have sent and deleted the row.
         """
         read_at_ms = SYSTEM_CLOCK.unix_ms()
-        rows = [
-            row
-            for create in self._middleware.outbox_databases
-            for row in self._read(create, lambda table: table.find(job_id)) or ()
-        ]
+        rows = self._find_rows(job_id)
         cancels = all(row.name in cancel for row in rows)
         outcomes = self._sender.send(rows, read_at_ms, is_durable=cancels, cancels=cancels) if rows else []
         sent = [outcome for outcome in outcomes if isinstance(outcome, Relayed)]

@@ -105,7 +105,7 @@ class RowSender:
     def _send_change(self, row: OutboxRow, deadline_ms: int) -> Outcome:
         """Check the marker, make the change and set the marker. A crash or a race in between repeats the change."""
         try:
-            keys, data = self._decode(row)
+            keys, data = self.decode(row)
             if data.change is None:
                 return DecodeError(row.name, "its row in the outbox has no change")
             use_marker = partial(
@@ -170,7 +170,7 @@ class RowSender:
         queue_errors: dict[QueueKeys, EchoMQError | None] = {}
         for row in rows:
             try:
-                keys, data = self._decode(row)
+                keys, data = self.decode(row)
             except DecodeError as error:
                 outcomes[row] = error
                 continue
@@ -200,7 +200,7 @@ class RowSender:
 
     def keys_of(self, row: OutboxRow) -> QueueKeys:
         """Return the queue that has the marker of a row, or raise `DecodeError`."""
-        return self._decode(row)[0]
+        return self.decode(row)[0]
 
     def finish(self, rows: Sequence[OutboxRow]) -> set[OutboxRow]:
         """Let the markers of up to 1,000 rows that are done expire, and return the rows that can be deleted."""
@@ -222,7 +222,8 @@ class RowSender:
             for keys, group in by_queue.items()
         ]
 
-    def _decode(self, row: OutboxRow) -> tuple[QueueKeys, RowData]:
+    def decode(self, row: OutboxRow) -> tuple[QueueKeys, RowData]:
+        """Return the keys of a row's queue and the row's data, or raise `DecodeError`."""
         try:
             data = _DECODER.decode(row.data)
             if data.version > DATA_VERSION + 1:

@@ -37,10 +37,12 @@ class ClientWorkflowBackend:
         *,
         output: Callable[..., Generator[Chunk, None, None]],
         aoutput: Callable[..., AsyncGenerator[Chunk, None]],
+        add_handle_types: Callable[[TypeRegistry], None],
     ) -> None:
         self.output = output
         self.aoutput = aoutput
         self.with_handles = cache(self._with_handles)
+        self._add_handle_types = add_handle_types
         self._registry = registry
         self.middleware = middleware
         self._guard = BlockingCallGuard()
@@ -87,6 +89,7 @@ class ClientWorkflowBackend:
             encode=lambda workflow: {"id": str(workflow.workflow_id), "queue": workflow.queue},
             decode=lambda stored: self.handle(JobId.parse(stored["id"]), stored["queue"]),
         )
+        self._add_handle_types(extended)
         return extended
 
     def children(self, keys: QueueKeys, job_id: JobId) -> SyncChildWorkflows:

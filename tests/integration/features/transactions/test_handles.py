@@ -75,6 +75,26 @@ async def test_other_requests_send_the_row_once(shop: Shop) -> None:
 
 
 @sqlite_only
+def test_id_alone_finds_work_whose_row_was_not_sent(shop: Shop, open_shop: OpenShop) -> None:
+    with shop.crashing_transaction():
+        job, cancelled, workflow = shop.ship.enqueue(1), shop.ship.enqueue(2), chain(shop.ship.node(3)).enqueue()
+        holder, duplicate = (shop.ship.options(unique=True).enqueue(4) for _ in range(2))
+    web = open_shop().app
+
+    assert web.handle(job.job_id).status().state == "pending"
+    assert web.handle(cancelled.job_id).cancel() == Cancelled(cancelled.job_id)
+    with mock.patch.object(OutboxProducer, "send_stored", return_value=RowOutcome.WAITING):
+        assert web.handle(holder.job_id).status().awaits_relay
+        assert web.handle(workflow.workflow_id).status().awaits_relay
+    assert web.handle(workflow.workflow_id).status().state == "awaiting_children"
+
+    shop.relay()
+    shop.relay()
+    assert (shop.rows(), web.handle(duplicate.job_id).status().job_id) == ([], holder.job_id)
+    assert sorted(shop.complete_jobs()) == [1, 3, 4]
+
+
+@sqlite_only
 def test_history_finds_a_job_whose_row_was_not_sent(shop: Shop) -> None:
     [job] = leave_rows(shop)
 

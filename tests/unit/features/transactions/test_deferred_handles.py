@@ -94,6 +94,23 @@ def test_cancelled_job_is_left_out_of_the_send(test: MemoryApp, call: Invoke, by
     ]
 
 
+def test_id_alone_finds_work_that_awaits_the_commit(test: MemoryApp, call: Invoke) -> None:
+    job, workflow = app.handle(double.enqueue(1).job_id), app.handle(chain(double.node(2)).enqueue().workflow_id)
+    assert [call(handle, "status").awaits_commit for handle in (job, workflow)] == [True, True]
+    transaction.commit()
+    test.drain()
+    assert [call(handle, "result") for handle in (job, workflow)] == [2, 4]
+
+
+def test_stream_keeps_alive_until_another_thread_commits(test: MemoryApp) -> None:
+    with ThreadPoolExecutor(1) as other:
+        events = other.submit(double.enqueue, 1).result().events(keepalive=0.001)
+    assert ['"state": "pending"' in next(events).to_sse() for _ in range(3)] == [True] * 3
+    transaction.commit()
+    test.drain()
+    assert ['"state": "completed"' in event.to_sse() for event in events] == [True]
+
+
 def test_job_awaits_the_commit_until_it_is_rolled_back(call: Invoke) -> None:
     job = double.options(lane="acme").enqueue(1)
     status = call(job, "status")

@@ -1,0 +1,1 @@
+"""Open a job or workflow by its id alone, for `EchoMQ.handle`."""
