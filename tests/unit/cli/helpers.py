@@ -33,6 +33,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
+from echomq.serialization.tags import TypeRegistry
 from tests.support.fakes import OfflineLease
 from tests.support.memory_body import MemoryBody
 
@@ -111,7 +112,7 @@ class FakeApp:
             history=self.history(),
             namespace=None,
             now_ms=lambda: self.database.now_ms,
-            status_reader=SyncStatusReader(self, lambda _: 0, lambda: self.server),
+            status_reader=SyncStatusReader(self, lambda _: 0, lambda: self.server, TypeRegistry()),
         )
 
     def history(self) -> History:
