@@ -129,7 +129,7 @@ async def use_every_feature(shop: Shop) -> bytes:  # noqa: C901 - one task per f
     await anext(events)
     async with running_worker(Worker(app, "default", options=fast_options())):
         async for event in events:
-            if isinstance(event, JobProgressed):
+            if isinstance(event, JobProgressed) and event.fraction == 0.5:
                 assert event.message == mark("progress")
                 break
         await events.aclose()

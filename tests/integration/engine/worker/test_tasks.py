@@ -181,8 +181,9 @@ async def test_cancellation_falls_back_to_polling_without_pubsub(
 async def test_generator_task_completes_without_result(app: EchoMQ, queue: str, worker: Worker) -> None:
     async with running_worker(worker):
         job_id = await enqueue(app, queue, samples.count, 3)
-        assert await wait_for_result(app, queue, job_id) == Finished(job_id, b"", 1, 0)  # only a receipt
-    assert worker.stats.completed == 1
+        finished = await wait_for_result(app, queue, job_id)
+    assert isinstance(finished, Finished)
+    assert (finished.result, finished.progress, worker.stats.completed) == (b"", b'{"value":2}', 1)
 
 
 async def test_job_cancelled_during_earlier_attempt_is_buried_without_running(
