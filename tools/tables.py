@@ -143,6 +143,8 @@ EXTENSION_KEYS = [
     ("grate", "hash", "Rate limit per lane"),
     ("gates", "zset", "The [gates](gates.md) that have jobs; score is the time of the next check"),
     ("gate_rules", "hash", "The [limits and pauses](gates.md#rules) of tasks, which gates enforce"),
+    ("gate_pauses", "zset", "The [paused](gates.md#pauses) gates; score is the end of the pause"),
+    ("gate_pause_info", "hash", "The duration, cause and probe of each [pause](gates.md#pauses) of a gate"),
     ("gate_lanes", "zset", "Blocked jobs that have a lane; score is a [hash of the lane](backlog.md)"),
     (
         "gate:holders:<gate>",

@@ -249,6 +249,13 @@ def _gated(case: Case) -> Seed:
     return seed.member(keys.gates, b"t:k", 0).fields(keys.gate_rules, **{"t:": b"1||block|99999999999999", "u": b"2||"})
 
 
+def _paused_gate(case: Case, hour: int = 1) -> Seed:
+    """As `_gated`, with a pause that ends at `hour`."""
+    keys = case.keys
+    seed = _gated(case).member(keys.gate_pauses, b"t:k", case.body.at_ms(hour))
+    return seed.fields(keys.base + b"gate_pause_info", **{"t:k": b"3600000 %b " % J2.encode()})
+
+
 def _gated_in_lane(case: Case) -> Seed:
     return _gated(case).member(case.keys.gate_lanes, J2, 0x293ABB6B76D77)  # The score of the lane acme.
 
@@ -643,6 +650,17 @@ SAMPLES: Final = (
     Sample("advance_gates with lanes", lambda c: (_lanes_at_gate(c), gates.advance_gates(c.keys, [("u", None)]))),
     Sample("sweep_gates", lambda c: (_gated(c), gates.sweep_gates(c.keys, {"t": _ORDERED}))),
     Sample("set_task_rule", lambda c: (_gated(c), gates.set_task_rule(c.keys, "t", paused=True, rate=_HOURLY))),
+    Sample(
+        "block_and_pause",
+        lambda c: (
+            _gated(c).fields(c.keys.job(J3), gate=b"t:k"),
+            gates.block_and_pause(c.keys, J3, _ONE, duration_ms=HOUR),
+        ),
+    ),
+    Sample("pause_gate", lambda c: (_gated(c), gates.pause_gate(c.keys, "t:k", duration_ms=HOUR))),
+    Sample("resume_gate", lambda c: (_paused_gate(c), gates.resume_gate(c.keys, "t:k"))),
+    Sample("get_gate_pauses", lambda c: (_paused_gate(c), gates.get_gate_pauses(c.keys))),
+    Sample("sweep_gates with an old pause", lambda c: (_paused_gate(c, -30), gates.sweep_gates(c.keys, {}))),
     Sample("get_task_rules", lambda c: (_gated(c), gates.get_task_rules(c.keys))),
     Sample("count_blocked", lambda c: (_gated_in_lane(c), gates.count_blocked(c.keys, "acme"))),
     Sample("get_blocker", lambda c: (_gated(c), gates.get_blocker(c.keys, J2))),

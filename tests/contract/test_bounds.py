@@ -8,6 +8,9 @@ from echomq.protocol.ack.calls import complete, retry
 from echomq.protocol.attempt.calls import mark_started, mark_stopping
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, take
+from echomq.protocol.clock.calls import rewind_times
+from echomq.protocol.gates.calls import admit, advance_gates, pause_gate, sweep_gates
+from echomq.protocol.gates.records import LimiterRule
 from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
@@ -17,6 +20,7 @@ from echomq.protocol.records import Token
 from echomq.protocol.states import SetName
 from echomq.protocol.steps.calls import save_step
 from echomq.protocol.steps.records import NewRecord, RecordKind
+from tests.contract.gates.test_gates import Consumer
 from tests.support.case import Case
 from tests.support.lua_body import LuaBody
 from tests.support.state import HOUR, Seed, make_job_id
@@ -186,3 +190,30 @@ def test_limit_that_is_not_reached_adds_no_commands_per_lane(
         case.body.load(seed.state())
         costs.append(commands(take(case.keys, lease_ms=HOUR, size=50)))
     assert costs[1] <= costs[0] + 15
+
+
+@lua_only
+def test_paused_gates_add_no_work_to_other_jobs_or_to_sweeps(
+    case: Case, commands: Callable[[Call[object]], int]
+) -> None:
+    keys, rule, costs = case.keys, LimiterRule(4), []
+    for count in (2, 120):
+        case.body.flush()
+        worker = Consumer(case, rule)
+        for number in range(count):
+            worker.gate = f"ship:{number}"
+            worker.run(pause_gate(keys, worker.gate, duration_ms=48 * HOUR if number % 2 else None))
+            worker.enqueue(make_job_id(number + 2))
+            assert worker.start() == []
+        case.body.advance(1)  # Idle gates are due now, and a changed rule would make them due too.
+        worker.run(rewind_times(keys, limit=1000))
+        worker.gate = "ship:well"
+        worker.enqueue(job_id := make_job_id(1))
+        calls: list[Call[object]] = [
+            sweep_gates(keys, {"ship": LimiterRule(5)}),
+            take(keys, lease_ms=HOUR, size=10),
+            admit(keys, job_id, Token(1), declared=(worker.gate, rule)),
+            advance_gates(keys, [(worker.gate, None)]),
+        ]
+        costs.append([commands(call) for call in calls])
+    assert costs[0] == costs[1]

@@ -39,7 +39,7 @@ TOLERATED = (
     ("complete_many complete_recorded complete_reported reap greap_group", "metrics:*"),
     # These only learn that they need the key after their first write.
     ("rewind_times", "bucket"),
-    ("block", "gweight gate:holders:* gate:line:*"),
+    ("block", "gweight gate:holders:* gate:line:* gate_pauses"),
     ("advance_gates", "gweight g:*:pending ring lanes gactive glimit paused"),
 )
 """The transitions that may succeed although these keys are corrupt. docs/protocol/jobs.md explains them."""
@@ -248,6 +248,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
     if call.transition.name not in (
         *creates_keys,
         *limits,
+        "pause_gate",
         *("draft_workflow", "deliver"),
         "accept_move",
         "enqueue_unique",

@@ -11,7 +11,8 @@ its last report is recent. Each report checks four kinds of slot:
   those. Each process therefore publishes its number of waiting jobs in its row of a table in shared memory.
 - The worker process itself, if the waiting job runs there and the awaited job may not run beside it
   (`thread_turns.py`).
-- The only slot of a task's `limit`, if the waiting job holds it and the awaited job needs it.
+- The only slot of a task's `limit`, if the waiting job holds it and the awaited job needs it. After a pause of its
+  key, a limit has only one slot.
 - The slots of a *lane*, which is a part of a queue (such as one tenant's jobs) with its own concurrency limit. The jobs
   that hold these slots can be in different workers. Each holder that waits says so by writing a *marker*, a timestamped
   entry on the server. The newest holder reads the markers instead, and gives up if all others wait.
@@ -49,6 +50,7 @@ from echomq.features.limits.attempt import LimitedAttempt
 from echomq.features.queue_clients.base_aio import router_of
 from echomq.features.queue_clients.jobs_aio import AsyncJobs
 from echomq.features.task_processes.process_pool import ProcessPool
+from echomq.protocol.gates.calls import get_blocker
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import move_to_front
 from echomq.protocol.keys import is_lane_name, split_pair
@@ -319,10 +321,19 @@ class DeadlockDetector:
         """Return whether `job` has the only slot of a limit that the awaited job shares."""
         limit = job.request and job.request.definition.limit
         limiters = None if (attempt := job.find(LimitedAttempt)) is None else attempt.limiters
-        if not limit or limiters is None or not (limit.ordered or limit.concurrency == 1):
+        if not limit or limiters is None:
             return False
         awaited = await self._read_job(queue, job_id)
-        return awaited is not None and awaited.limiter in split_pair(limiters.declared or "")
+        if awaited is None or awaited.limiter not in split_pair(limiters.declared or ""):
+            return False
+        if limit.ordered or limit.concurrency == 1:
+            return True
+        router = router_of(self._queues[queue][0])
+        try:
+            blocker = await router.runner.run(get_blocker(await router.locate_job(job_id), job_id))
+        except diagnostics.LOOKUP_ERRORS:
+            return False
+        return blocker is not None and blocker.probe == job.job_id
 
     def _task_of(self, row: StoredJob | None) -> TaskDefinition | None:
         name = None if row is None else peek_task_name(row.payload)

@@ -8,6 +8,7 @@ from echomq.protocol import Stale
 from echomq.protocol.ack.calls import bury, complete, delay, release, retry
 from echomq.protocol.ack.records import Delayed
 from echomq.protocol.call import Call
+from echomq.protocol.clock.calls import rewind_times
 from echomq.protocol.gates.calls import (
     advance_gates,
     block_and_pause,
@@ -204,6 +205,15 @@ def test_job_does_not_shorten_the_pause_of_an_operator(case: Case) -> None:
     worker.run(promote_now(case.keys, J1))
     worker.claim()
     assert worker.ask(J1) == Refused(GATE)
+
+
+def test_clock_that_goes_back_does_not_lengthen_a_pause(case: Case) -> None:
+    worker = paused_by_first_job(case)
+    case.body.advance(-24)
+    worker.run(rewind_times(case.keys))
+    assert worker.sweep() == 0
+    case.body.advance(2)
+    assert worker.sweep() == 1
 
 
 def test_job_in_a_paused_lane_does_not_hold_up_the_probe(case: Case) -> None:

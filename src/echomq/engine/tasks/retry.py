@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
 from msgspec import Struct
 from msgspec.structs import asdict, force_setattr
@@ -212,7 +212,7 @@ class AwaitKey(Snooze):
 
 
 class RateLimited(Snooze):
-    """Pause the job's lane on all workers, or its queue if it has no lane, for example after an HTTP 429 response.
+    """Pause the jobs that call the same service, on all workers, for example after an HTTP 429 response.
 
     The job keeps its place in the queue, and this attempt does not count toward `max_attempts`.
 
@@ -224,15 +224,23 @@ class RateLimited(Snooze):
         retry_after: The length of the pause: seconds, a timedelta, or the value of an HTTP `Retry-After` header. A
             header is untrusted input, so it pauses for one second to one hour, or for a minute if it is None or
             malformed.
+        scope: What to pause. `"lane"` is the job's lane, or its queue if it has no lane. `"key"` is the job's key of
+            the task's `Limit`, or the whole limit if it has no `key`. After a key's pause, one job tries first, and
+            can pause the key again even after `max_pauses`. If the task has no `Limit`, only this job waits.
         max_pauses: How often this job may pause others. A finished durable step or a manual retry restarts the count.
 
     Raises:
-        InvalidOptionError: `retry_after` is none of these, or `max_pauses` is negative.
+        InvalidOptionError: `retry_after` or `scope` is none of these, or `max_pauses` is negative.
     """
 
-    def __init__(self, retry_after: Duration | str | None, *, max_pauses: int = 3) -> None:
+    def __init__(
+        self, retry_after: Duration | str | None, *, scope: Literal["lane", "key"] = "lane", max_pauses: int = 3
+    ) -> None:
+        if scope not in ("lane", "key"):
+            raise InvalidOptionError("scope", scope, "'lane' or 'key'")
         duration = _parse_retry_after(retry_after or "") if isinstance(retry_after, str | None) else retry_after
         super().__init__(min(max(to_ms("retry_after", duration), 1), MAX_PAUSE_MS) / 1000)
+        self.scope = scope
         self.max_pauses = check_number("max_pauses", max_pauses)
 
     def __str__(self) -> str:

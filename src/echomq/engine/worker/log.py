@@ -456,11 +456,16 @@ def _log_retry(job: ActiveJob, action: RetryAction | BuryAction, verdict: Schedu
 
 
 def _log_rate_limit(job: ActiveJob, action: DeferAction) -> None:
-    scope, delay = "queue" if job.lane is None else "lane", action.delay_ms / 1000
-    if action.pauses_lane:
-        log_job_event(logging.INFO, "deferred", job, "Job is rate limited, pausing its %s for %gs", scope, delay)
-    else:
+    limit = job.request and job.request.definition.limit
+    scope = "key" if action.key_pause_ms else "queue" if job.lane is None else "lane"
+    delay = action.delay_ms / 1000
+    if scope == "key" and not limit:
+        log_job_event(logging.INFO, "deferred", job, "Job deferred for %gs", delay)
+    elif action.waits_alone and not (scope == "key" and limit and limit.ordered):
         log_job_event(logging.WARNING, "deferred", job, "Job has reached max_pauses, so it waits alone for %gs", delay)
+    else:
+        pause = (action.key_pause_ms or action.delay_ms) / 1000
+        log_job_event(logging.INFO, "deferred", job, "Job is rate limited, pausing its %s for %gs", scope, pause)
 
 
 def _log_dead(job: ActiveJob, action: RetryAction | BuryAction) -> None:

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from echomq import EchoMQ, Fail, Limit, Worker
+from echomq import EchoMQ, Fail, Limit, RateLimited, Worker
 from echomq._utils.errors import DeadlockError
 from echomq.engine.session.results import diagnostics
 from echomq.errors import InvalidTaskError
@@ -209,3 +209,25 @@ async def test_waiting_for_a_job_of_the_same_key_is_a_deadlock(
 
     async with running_worker(Worker(app, queue)):
         assert await (await nest.aenqueue(1)).aresult(timeout=WAIT_TIMEOUT_S) == "deadlock"
+
+
+async def test_first_job_after_a_pause_cannot_wait_for_a_job_of_its_key(
+    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(diagnostics, "DEADLOCK_CHECK_INTERVAL_S", 0.01)
+    refusals = [RateLimited(0, scope="key")]
+
+    @app.task(name="nest", queue=queue, limit=Limit(concurrency=4))
+    async def nest(depth: int) -> str:
+        if refusals:
+            raise refusals.pop()
+        try:
+            return await (await nest.aenqueue(0)).aresult() if depth else "inner"
+        except DeadlockError:
+            return "deadlock"
+
+    async with running_worker(Worker(app, queue, options=fast_options())):
+        assert [await (await nest.aenqueue(1)).aresult(timeout=WAIT_TIMEOUT_S) for _ in range(2)] == [
+            "deadlock",
+            "inner",
+        ]

@@ -27,6 +27,7 @@ READABLE_ARGS = {
     "accept_move": "state due row_length",
     "add_markers": "marker",  # `app.shared()` is documented as readable.
     "admit": "cost",
+    "advance_gates": "passed",
     "append_output": "writer first hook",
     "begin_move": "state target",
     "browse": "newest_first",
@@ -53,6 +54,7 @@ READABLE_ARGS = {
     "finish_relay": "marker_id",
     "fire_schedule": "dropped tick",
     "gbclaim": "cap",
+    "get_gate_pauses": "after_end after_gate",
     "get_markers": "marker",
     "get_workflow_nodes": "index",
     "greassign": "destination",

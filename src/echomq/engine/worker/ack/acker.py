@@ -89,7 +89,7 @@ from echomq.protocol.ack.calls import (
 from echomq.protocol.ack.records import Abandoned, Delayed, Released
 from echomq.protocol.attempt.calls import clear_crashes, get_attempt_info
 from echomq.protocol.attempt.records import AttemptInfo
-from echomq.protocol.gates.calls import block
+from echomq.protocol.gates.calls import block, block_and_pause
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.limits.calls import pause_for
@@ -238,8 +238,11 @@ class Acker(Service):
     def add(self, ack: PendingAck, *, is_last: bool = False) -> None:
         """Queue an ack. `is_last` means that no job is running, so waiting would not make the batch larger."""
         self._queued.append(ack)
-        if type(ack.action) is DeferAction and ack.action.pauses_lane and not ack.rejections:
-            self.unsent_pauses.add(ack)
+        if type(ack.action) is DeferAction and not ack.rejections:
+            if ack.action.pauses_lane:
+                self.unsent_pauses.add(ack)
+            elif ack.action.key_pause_ms:  # The server admits further jobs of the key until it knows of the pause.
+                self._flush_within(0)
         if len(self._queued) >= _MAX_BATCH_SIZE or self.unsent_pauses:
             self._flush_within(0)
         elif is_last or self._window_s > self._batch_window_s:
@@ -553,9 +556,8 @@ async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryW
             return await queue.run(suspend, job_id, token, wait)
         case BlockAction(limiter):
             return await queue.run(block, job_id, token, limiter, held_ms=ack.job.lease.held_ms() or 0)
-        case DeferAction(delay_ms, pauses_lane=True):
-            await _pause(queue, ack.job, delay_ms)
-            return await queue.run(release, job_id, token, rate_limited=True)
+        case DeferAction(pauses_lane=True) | DeferAction(key_pause_ms=int()):
+            return await _send_pause(queue, ack.job, action)
         case DeferAction(delay_ms, deferrals):
             return await queue.run(
                 delay,
@@ -576,7 +578,18 @@ async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryW
             assert_never(action)
 
 
-async def _pause(queue: QueueResources, job: ActiveJob, duration_ms: int) -> None:
+async def _send_pause(queue: QueueResources, job: ActiveJob, action: DeferAction) -> AckVerdict:
+    """Pause the key or the lane of a job that has raised `RateLimited`, and put the job back."""
+    if action.key_pause_ms is None:
+        await _pause_lane(queue, job, action.delay_ms)
+        return await queue.run(release, job.job_id, job.token, rate_limited=True)
+    if not (job.request and job.request.definition.limit):
+        LOG.warning('RateLimited(scope="key") only delays %r, because its task has no Limit to pause', job)
+    alone_ms = action.delay_ms if action.waits_alone else None
+    return await queue.run(block_and_pause, job.job_id, job.token, duration_ms=action.key_pause_ms, alone_ms=alone_ms)
+
+
+async def _pause_lane(queue: QueueResources, job: ActiveJob, duration_ms: int) -> None:
     """Pause a job's lane. Without a lane, pause the queue, and its other shards as far as they can be reached."""
     lane = job.lane if job.lane is not None and is_lane_name(job.lane) else None
     targets = [queue.keys, *queue.also_paused] if lane is None else [queue.keys]

@@ -89,6 +89,10 @@ class DeferAction(Struct, frozen=True, tag=True):
     """Whether the task has raised `RateLimited`, which the server counts."""
     cause: DeferCause | None = None
     """Why the worker cannot run the job. It must be set unless the task itself has asked for the delay."""
+    key_pause_ms: int | None = None
+    """For how long the task has asked to pause the job's key of its limit."""
+    waits_alone: bool = False
+    """Whether the job has used up its `max_pauses`."""
 
 
 class BlockAction(Struct, frozen=True):
@@ -187,13 +191,18 @@ def _action_for_snooze(snooze: Snooze, rate_limits: int) -> DeferAction:
         return DeferAction(snooze.delay_ms, cause=DeferCause(DeferReason.MISSING_KEY, f"key {snooze.key_id}"))
     if not isinstance(snooze, RateLimited):
         return DeferAction(snooze.delay_ms)
+    key_pause_ms = snooze.delay_ms if snooze.scope == "key" else None
     if (excess := rate_limits - snooze.max_pauses) < 0:
-        return DeferAction(snooze.delay_ms, pauses_lane=True, is_rate_limited=True)
+        return DeferAction(
+            snooze.delay_ms, pauses_lane=not key_pause_ms, is_rate_limited=True, key_pause_ms=key_pause_ms
+        )
     # The job has used up its `max_pauses`, so it waits without pausing the others, and twice as long each time. In a
     # long outage of the service that the task calls, one job after another gets here. Without the backoff, all of those
     # jobs would call the service again after every pause.
     backoff_ms = min(snooze.delay_ms << min(excess, 32), _MAX_RATE_LIMIT_BACKOFF_MS)
-    return DeferAction(max(snooze.delay_ms, backoff_ms), is_rate_limited=True)
+    return DeferAction(
+        max(snooze.delay_ms, backoff_ms), is_rate_limited=True, key_pause_ms=key_pause_ms, waits_alone=True
+    )
 
 
 def action_for_crash(action: AckAction, *, crashes: int, max_crashes: int) -> AckAction:
