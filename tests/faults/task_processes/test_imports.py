@@ -59,6 +59,7 @@ async def test_deploy_repeats_and_skips_no_row(
     async with start(server):
         await job.aresult(timeout=WAIT_TIMEOUT_S)
     assert read_rows(directory) == [*range(ROWS)]
+    assert (await job.astatus()).fraction == 1
 
 
 @pytest.mark.extended

@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from echomq.engine.tasks.retry import Backoff, RetryPolicy, Snooze
+from echomq.engine.tasks.retry import Backoff, RetryPolicy
 from echomq.engine.worker.ack.history import RecordedSteps
 from echomq.engine.worker.attempt.outcome import (
     DeferAction,
@@ -104,9 +104,9 @@ class _StepState(RecordedSteps):
         # The task has returned. If it has swallowed the exception that was to end the attempt, raise that again.
         if self.replay is not None and self.replay.interruption is not None and job.is_leased:
             raise self.replay.interruption
-        # The task has left a loop because of a shutdown. Only an exception leads to the write of the loop's position.
-        if self.replay is not None and self.replay.unsaved and job.has_seen_shutdown:
-            raise Snooze(0)
+        # The task has seen a stop and left a loop. Only an exception leads to the write of the loop's position.
+        if self.replay is not None and self.replay.unsaved and job.has_seen_stop:
+            raise asyncio.CancelledError(job.stop_message)
 
     def take_errors(self) -> list[BaseException]:
         return [] if self.replay is None else self.replay.take_errors()

@@ -207,8 +207,8 @@ def test_async_stream_is_identified_before_the_body_changes_it_and_stores_no_ite
 
     job = enqueue(jobs, body)
     jobs.run_for(2)
-    assert job.status().journal.steps[0].value.startswith(b"digest 2 ")
-    assert b"example" not in job.status().journal.steps[0].value
+    # Jobs in progress have such a value, so it must never change.
+    assert job.status().journal.steps[0].value == b"digest 2 423c768455aa6ab333b9ffde74c33163"
     jobs.run_for(2)
     assert (job.status().state, seen) == (JobState.COMPLETED, ["a", "b", "c"])
 

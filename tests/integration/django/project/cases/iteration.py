@@ -72,7 +72,39 @@ async def aread_in_order(ctx: Context) -> None:
         visit(ctx, note)
 
 
+@app.task(backoff=0)
+def stream(ctx: Context) -> None:
+    for note in ctx.iterate("notes", Note.objects.order_by("pk").iterator()):
+        visit(ctx, note)
+        Note.objects.filter(pk=note.pk).update(text="0")
+
+
+@app.task(backoff=0)
+async def count(ctx: Context, order: str, total: int | None) -> None:
+    async for note in ctx.aiterate("notes", Note.objects.order_by(order), total=total):
+        visit(ctx, note)
+        if note.text == "e":
+            await ctx.asleep("nap", 3600)
+
+
 class IterationTests(TransactionTestCase):
+    def test_stream_of_models_continues_after_their_fields_have_changed(self):
+        jobs = self.enterContext(memory_app(app))
+        Note.objects.bulk_create(Note(text=text) for text in "abcdefg")
+        seen.clear()
+        stream.enqueue()
+        assert len(jobs.drain(raise_errors=False)) == 2
+        assert "".join(seen) == "abcdefg"
+
+    def test_progress_counts_the_rows_of_earlier_attempts(self):
+        self.enterContext(mock.patch("echomq.features.steps.aio._PROGRESS_INTERVAL_S", 0))
+        jobs = self.enterContext(memory_app(app))
+        Note.objects.bulk_create(Note(text=text) for text in "abcdefgh")
+        for order, total, fraction in (("pk", 8, 0.5), ("text", None, 0.5), ("pk", None, None)):
+            job = count.enqueue(order, total)
+            jobs.drain(raise_errors=False)
+            assert job.status().fraction == fraction
+
     def test_continues_after_the_last_finished_row(self):
         self.enterContext(mock.patch("echomq.features.steps.iteration._PAGE_SIZE", 2))
         jobs = self.enterContext(memory_app(app))
