@@ -52,7 +52,7 @@ _STATIC: Final = Path(__file__).with_name("static")
 _FLASH_COOKIE: Final = "echomq_flash"
 _MAX_FLASH_LENGTH: Final = 300
 # `signal_value` is job data, which does not belong in the audit log.
-_UNRECORDED_FIELDS: Final = ("csrf_token", "next", "previewed", "seen", "shown", "signal_value")
+_UNRECORDED_FIELDS: Final = ("csrf_token", "key", "next", "previewed", "seen", "shown", "signal_value")
 _MAX_PARAM_LENGTH: Final = 1000
 _MAX_PAGE: Final = 1_000_000
 

@@ -103,6 +103,7 @@ class AsyncClients:
             namespace=namespace,
             directory=directory,
             publish_enqueued=publish,
+            registry=settings.registry,
         )
         self.audit_log = AsyncAuditLog(runner, namespace, sessions.keyring)
         self.record_action = partial(record_action, runner, namespace)

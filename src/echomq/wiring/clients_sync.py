@@ -104,6 +104,7 @@ class SyncClients:
             namespace=namespace,
             directory=directory,
             publish_enqueued=publish,
+            registry=settings.registry,
         )
         self.audit_log = AuditLog(runner, namespace, sessions.keyring)
         self.record_action = partial(record_action, runner, namespace)

@@ -1,7 +1,7 @@
 """The `echomq queue` commands.
 
-A *lane* is a named part of a queue, such as the jobs of one customer. With `--lane` or `--task`, a command only
-validates its options here, and `lane.py` or `task.py` does the work.
+A *lane* is a named part of a queue, such as the jobs of one customer. With `--lane`, `--task` or `--key`, a command
+only validates its options here, and `lane.py`, `task.py` or `key.py` does the work.
 
 Queues are created implicitly, so a command on an unknown queue is not an error. It warns that the name may be mistyped,
 and says how to undo a pause or limit that it has set.
@@ -16,6 +16,7 @@ import typer
 from echomq._utils.text import format_bytes, format_duration_ms, pluralize
 from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command, command_group
+from echomq.cli.commands import key as key_commands
 from echomq.cli.commands import lane as lane_commands
 from echomq.cli.commands import task as task_commands
 from echomq.cli.exit_codes import CommandError
@@ -25,6 +26,7 @@ from echomq.cli.options import (
     JsonOption,
     NamespaceOption,
     QueueArgument,
+    RevealOption,
     UrlOption,
     YesOption,
 )
@@ -49,10 +51,16 @@ from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.retention.records import RETAINED_KINDS, QueueMemory
 from echomq.protocol.states import CountName
 
-group = command_group("queue", "Inspect, pause, limit, purge and delete queues, or one lane or task of a queue.")
+group = command_group("queue", "Inspect, pause, limit, purge and delete queues, or one lane, task or key of a queue.")
 
 _LaneOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this lane.")]
 _TaskOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this task, such as shop.send_invoice.")]
+_KeyOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="VALUE", help="With --task, only this key of its limit. Repeat it for a key with several parts."
+    ),
+]
 
 _JOB_SETS: Final = (CountName.PENDING, CountName.ACTIVE, CountName.SCHEDULE, CountName.DEAD)
 # `echomq queue list` hides each of these columns unless some queue has a value in it.
@@ -180,21 +188,52 @@ def show_counts(
         warn_if_queue_unknown(app, queue)
 
 
-@command(group, examples=["echomq queue pause mail", "echomq queue pause mail --lane acme --for 10m"])
+@command(group, "keys", examples=["echomq queue keys webhooks", "echomq queue keys webhooks --limit 1000 --json"])
+def list_keys(
+    queue: QueueArgument,
+    *,
+    limit: Annotated[int, typer.Option(min=1, max=1000, help="Maximum number of keys to show.")] = 50,
+    cursor: Annotated[str | None, typer.Option(metavar="TEXT", help="Continue after the previous page.")] = None,
+    reveal: RevealOption = False,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """List the paused keys of limits. The key whose pause ends first comes first.
+
+    The server only stores a hash of each key, so the key itself is only shown if a job waits for it.
+    """
+    with open_app(url, namespace, only_reads=True) as app:
+        key_commands.print_page(app, queue, limit, cursor, reveal=reveal, json=json)
+
+
+@command(
+    group,
+    examples=[
+        "echomq queue pause mail",
+        "echomq queue pause mail --lane acme --for 10m",
+        "echomq queue pause webhooks --task shop.deliver --key 42",
+    ],
+)
 def pause(
     queue: QueueArgument,
     *,
     lane: _LaneOption = None,
     task: _TaskOption = None,
+    key: _KeyOption = None,
     duration: PauseForOption = None,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Pause a queue, a lane or a task. Active jobs continue to run, and the others wait without using attempts."""
-    _reject_with("--task", task, {"--lane": lane, "--for": duration})
+    """Pause a queue, a lane, a task or a key. Active jobs continue, and the others wait without using attempts."""
+    if not key:
+        _reject_with("--task", task, {"--lane": lane, "--for": duration})
     duration_ms = None if duration is None else parse_pause_ms(duration)
     with open_app(url, namespace) as app:
+        if key:
+            key_commands.pause(app, queue, task, key, lane, duration_ms, json=json)
+            return
         if lane is not None:
             lane_commands.pause(app, queue, lane, duration_ms, json=json)
             return
@@ -218,14 +257,22 @@ def resume(
     *,
     lane: _LaneOption = None,
     task: _TaskOption = None,
+    key: _KeyOption = None,
+    key_id: Annotated[str | None, typer.Option(metavar="ID", help="Only this key from `echomq queue keys`.")] = None,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Resume a paused queue, lane or task. Resuming a queue does not resume its lanes and tasks."""
-    _reject_with("--task", task, {"--lane": lane})
+    """Resume a paused queue, lane, task or key. Resuming a queue does not resume its lanes, tasks and keys."""
+    _reject_with("--key-id", key_id, {"--lane": lane, "--task": task, "--key": key or None})
+    if not key:
+        _reject_with("--task", task, {"--lane": lane})
     with open_app(url, namespace) as app:
-        if lane is not None:
+        if key_id is not None:
+            key_commands.resume_by_id(app, queue, key_id, json=json)
+        elif key:
+            key_commands.resume(app, queue, task, key, lane, json=json)
+        elif lane is not None:
             lane_commands.resume(app, queue, lane, json=json)
         elif task is not None:
             task_commands.resume(app, queue, task, json=json)

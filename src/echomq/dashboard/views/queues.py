@@ -50,9 +50,10 @@ async def _queue_page(request: Request) -> Response:
     filters: dict[str, Any] = {name: text_param(params, name) for name in _FILTERS}
     wanted = JobFilter(queues=[queue], states=[state], **filters)
     jobs = get_app(request).ajobs(queue)
-    info, limits, backlog, workers, listing = await asyncio.gather(
+    info, limits, paused_keys, backlog, workers, listing = await asyncio.gather(
         read_queue_info(request, queue),
         jobs.get_limits(),
+        jobs.key_pauses.count(),
         read_backlog(request, queue),
         request.state.registry.workers(request, queue),
         read_jobs(request, wanted),
@@ -65,6 +66,7 @@ async def _queue_page(request: Request) -> Response:
         info=info,
         limits=limits,
         limit_labels=LIMIT_LABELS,
+        paused_keys=paused_keys,
         paused_until=limits.paused_until_ms and from_unix_ms(limits.paused_until_ms),
         backlog=backlog,
         workers=workers and merge_processes(workers),

@@ -9,6 +9,7 @@ active job. A job's *journal* holds its signals and the outcomes of its durable 
 a function that reverses a finished step. A worker *defers* a job that it cannot run, by putting it back for later.
 """
 
+import shlex
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -190,8 +191,8 @@ class JobStatus:
 
     @property
     def is_paused(self) -> bool:
-        """Whether the job is waiting, and its queue, lane or task is paused."""
-        return self.queue_paused or self.lane_paused or self.task_paused
+        """Whether the job is waiting, and its queue, lane, task or key is paused."""
+        return self.queue_paused or self.lane_paused or self.task_paused or bool(self.blocker and self.blocker.pause)
 
     @property
     def reasons(self) -> tuple[WaitReason, ...]:
@@ -513,6 +514,7 @@ def _task_obstacles(status: JobStatus) -> Iterator[WaitReason]:
     hint = (
         "wait, or raise the task's `Limit`" if is_declared else f"wait, or raise it with `echomq queue limit {target}`"
     )
+    yield from _key_pause(status, blocker, "key" if scope == "key" else "task's limit")
     if blocker.concurrency is not None:
         message = f"the {scope} is at its concurrency limit of {pluralize(blocker.concurrency, 'job')}"
         yield WaitReason(f"{scope}_limit", message, hint)
@@ -526,6 +528,20 @@ def _task_obstacles(status: JobStatus) -> Iterator[WaitReason]:
         if pace and scope == "key":
             hint = "if this quota belongs to one tenant, add `per_lane=True` to its `Limit`, and it will not be spread"
         yield WaitReason(f"{scope}_quota", message, hint)
+
+
+def _key_pause(status: JobStatus, blocker: Blocker, subject: str) -> Iterator[WaitReason]:
+    """Yield the pause of the job's limiter, or the job that tries first after that pause."""
+    if (pause := blocker.pause) is not None:
+        end = "it is resumed" if pause.until_ms is None else format_unix_ms(pause.until_ms)
+        culprit = "this job" if pause.paused_by == status.job_id else f"job {pause.paused_by}"
+        cause = "an operator has paused it" if pause.paused_by is None else f"{culprit} has raised `RateLimited`"
+        command = f"echomq queue resume {status.queue} --key-id {shlex.quote(blocker.limiter)}"
+        hint = f"{'resume it' if pause.until_ms is None else 'wait, or end the pause'} with `{command}`"
+        yield WaitReason("key_paused", f"the {subject} is paused until {end}, because {cause}", hint)
+    elif blocker.probe is not None:
+        message = f"the {subject} was paused, and job {blocker.probe} is trying first"
+        yield WaitReason("key_probe", message, "wait: the other jobs follow unless that job pauses it again")
 
 
 def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:

@@ -19,6 +19,7 @@ from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.options.limit import Rate
 from echomq.errors import InvalidOptionError, ValidationError
+from echomq.features.limits.keys import KeySchema, declare_key_schema
 from echomq.protocol.declarations.calls import digest
 from echomq.protocol.declarations.records import Declared
 from echomq.protocol.gates.records import MAX_LIMITER_CONCURRENCY
@@ -60,11 +61,14 @@ def declare_limited_task(name: str, by_name_queue: str = "") -> Declared:
 
 
 def declare_task_limits(definition: TaskDefinition, shards: int) -> list[Declared]:
-    """Let producers that only know the name of a task find out that they would bypass its `limit` or `unique`."""
+    """Describe a task's `limit` and `unique` to the producers and operators that only know the task's name."""
     if not (definition.limit or definition.unique):
         return []
     by_name_queue = definition.queue if accepts_by_name(definition, definition.queue, shards) else ""
-    return [declare_limited_task(name, by_name_queue) for name in definition.names]
+    declared = [declare_limited_task(name, by_name_queue) for name in definition.names]
+    if (schema := KeySchema.of(definition)) is not None:
+        declared += [declare_key_schema(name, schema) for name in definition.names]
+    return declared
 
 
 LimitValue = int | Rate | Unlimited

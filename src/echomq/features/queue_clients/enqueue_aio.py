@@ -9,12 +9,13 @@ that no two processes mint the same id. If the queue is split into *shards*, its
 """
 
 from collections.abc import Callable, Iterable
-from typing import Unpack, cast
+from typing import Any, Unpack, cast
 
 from echomq.engine.producer.aio import AsyncJobWriter, AsyncPublisher
 from echomq.engine.producer.minter_aio import AsyncMinter
 from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.engine.session.runner_aio import AsyncCallRunner
+from echomq.engine.tasks.registry import TaskRegistry
 from echomq.features.queue_clients.base_aio import AsyncQueueBase
 from echomq.features.sharding.directory_aio import AsyncShardDirectory
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
@@ -39,11 +40,13 @@ class AsyncEnqueuer(AsyncQueueBase):
         namespace: str | None = None,
         directory: AsyncShardDirectory | None = None,
         publish_enqueued: AsyncPublisher | None = None,
+        registry: TaskRegistry[Any] | None = None,
     ) -> None:
         super().__init__(queue, runner, namespace=namespace, directory=directory)
         self._minter = AsyncMinter(runner, node_id_lease)
         self._writer = AsyncJobWriter(runner, self._minter, publish_enqueued)
         self._max_payload_bytes = max_payload_bytes
+        self._registry = registry
         self.declared_shards = 1 if directory is None else directory.declared_count(queue)
         """The application's shard count for this queue, or None if it adopts the stored one."""
         self.publishes_events = publish_enqueued is not None

@@ -10,12 +10,13 @@ that no two processes mint the same id. If the queue is split into *shards*, its
 """
 
 from collections.abc import Callable, Iterable
-from typing import Unpack, cast
+from typing import Any, Unpack, cast
 
 from echomq.engine.producer.minter_sync import SyncMinter
 from echomq.engine.producer.sync import SyncJobWriter, SyncPublisher
 from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.engine.tasks.registry import TaskRegistry
 from echomq.features.queue_clients.base_sync import SyncQueueBase
 from echomq.features.sharding.directory_sync import SyncShardDirectory
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
@@ -40,11 +41,13 @@ class SyncEnqueuer(SyncQueueBase):
         namespace: str | None = None,
         directory: SyncShardDirectory | None = None,
         publish_enqueued: SyncPublisher | None = None,
+        registry: TaskRegistry[Any] | None = None,
     ) -> None:
         super().__init__(queue, runner, namespace=namespace, directory=directory)
         self._minter = SyncMinter(runner, node_id_lease)
         self._writer = SyncJobWriter(runner, self._minter, publish_enqueued)
         self._max_payload_bytes = max_payload_bytes
+        self._registry = registry
         self.declared_shards = 1 if directory is None else directory.declared_count(queue)
         """The application's shard count for this queue, or None if it adopts the stored one."""
         self.publishes_events = publish_enqueued is not None

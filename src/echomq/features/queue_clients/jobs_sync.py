@@ -16,11 +16,14 @@ from typing import Final, TypeVar, Unpack
 
 from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
 from echomq.engine.tasks.options.naming import check_task_name
+from echomq.engine.tasks.registry import TaskRegistry
 from echomq.errors import EchoMQError, ValidationError
 from echomq.features.audit.entries import Actor
 from echomq.features.audit.sync import audited
 from echomq.features.events.publisher_sync import publish
+from echomq.features.limits.keys import PausedKey, PausedKeyPage
 from echomq.features.limits.options import LimitOptions, TaskLimitOptions, check_queue_limits, check_task_limits
+from echomq.features.limits.pauses_sync import SyncKeyPauses
 from echomq.features.limits.reports import QueueLimitInfo, TaskLimitInfo
 from echomq.features.limits.sync import SyncLimitStore
 from echomq.features.queue_clients.base_sync import pin
@@ -428,6 +431,46 @@ class Jobs(SyncEnqueuer):
         """Undo `pause_task`, and return whether the task was paused. Its limits still apply. Idempotent."""
         name = check_task_name(task)
         return SyncLimitStore(self._runner, self._router.layout()).write_task(name, {}, paused=False)
+
+    @property
+    def key_pauses(self) -> SyncKeyPauses:
+        """The implementation of the methods for paused keys. Internal."""
+        return SyncKeyPauses(self._runner, self._router, TaskRegistry() if self._registry is None else self._registry)
+
+    def pause_key(
+        self, task: str, key: object, *, lane: LaneName | None = None, duration_ms: int | None = None
+    ) -> PausedKey:
+        """Stop the jobs of one key of a task's `Limit` from starting. Running jobs finish. Safe to retry.
+
+        Args:
+            task: The name of the task. This process or a running worker has to define it.
+            key: The value of the limit's `key`, or a list of values if it has several parts. A string is converted to
+                the argument's type. If the annotation allows several types, start it with `int:`, `str:` or `uuid:`.
+            lane: The lane, if the limit is `per_lane`. An empty string stands for the jobs without a lane.
+            duration_ms: How long the pause lasts, or None until `resume_key`. A pause that ends later stays.
+
+        Returns:
+            The key, with the pause that is now in force.
+
+        Raises:
+            ValidationError: No job could have this key, for example because the task has no limit.
+        """
+        return self.key_pauses.pause(task, key, lane, duration_ms)
+
+    def resume_key(self, task: str, key: object, *, lane: LaneName | None = None) -> bool:
+        """End the pause of a key, which is named as in `pause_key`, and return whether it had one. Idempotent.
+
+        One job tries first, and the others follow unless that job pauses the key again.
+        """
+        return self.resume_key_by_id(self.key_pauses.find_id(task, key, lane))
+
+    def resume_key_by_id(self, key_id: str) -> bool:
+        """Like `resume_key`, for the `key_id` of a paused key. It needs neither the task nor the encryption keys."""
+        return self.key_pauses.resume(key_id)
+
+    def get_paused_keys(self, *, limit: int = 100, cursor: str | None = None) -> PausedKeyPage:
+        """Return up to `limit` paused keys (at most 1,000), starting at the `cursor` of the previous page."""
+        return self.key_pauses.read_page(limit, cursor)
 
     @audited("limit_task")
     def set_task_limits(self, task: str, **limits: Unpack[TaskLimitOptions]) -> None:

@@ -88,6 +88,11 @@ class ShardLayout:
         """Return the shard of a lane."""
         return self.shards[crc32(check_lane(lane)) % len(self.shards)]
 
+    def for_limiter(self, name: str) -> QueueKeys:
+        """Return the shard of the jobs that share a limiter, given its name without encryption."""
+        _, _, lane = (*name.split(":", 2), "")[:3]
+        return self.for_lane(lane or name[-_MAX_LANE_LENGTH:])
+
     def open_cursor(self, cursor: str | None) -> tuple[QueueKeys, str | None]:
         """Split a cursor over all shards, `<shard>/<that shard's cursor>`, into the shard's keys and its own cursor.
 
