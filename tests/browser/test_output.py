@@ -1,4 +1,4 @@
-"""A job's output in a browser: through the FastAPI guide's endpoint and JavaScript, and on the job's page."""
+"""Output and progress in a browser: through the FastAPI guide's endpoints and JavaScript, and on the job's page."""
 
 import re
 import subprocess
@@ -79,9 +79,15 @@ def test_event_source_shows_each_token_once_through_failures(
     page.context.add_cookies([{"name": "customer", "value": "acme", "url": url}])
     page.goto(f"{url}/ready")
     ticket = page.request.post(f"{url}/shout/{'%20'.join(map(str.strip, TOKENS))}", headers={"Customer": "acme"})
-    page.add_script_tag(content=re.findall(r"```js\n(.*?)```", pages.page("docs/reference/output.md"), re.DOTALL)[0])
+    for script in re.findall(r"```js\n(.*?)```", pages.page("docs/reference/output.md"), re.DOTALL):
+        page.add_script_tag(content=script)
+    watcher = page.evaluate_handle(
+        "(url) => watch(url, (job) => (document.title = `${job.state} ${job.fraction}`))",
+        f"/progress/{ticket.json()['job']}",
+    )
     source = page.evaluate_handle("(url) => follow(url, document.body)", f"/output/{ticket.json()['job']}")
     expect_tokens(100)
+    expect(page).to_have_title("active 0.5")
 
     assert proxy.cut()
     allow(200)
@@ -99,6 +105,8 @@ def test_event_source_shows_each_token_once_through_failures(
     start_worker()
     wait_until(lambda: source.evaluate("(source) => source.readyState === EventSource.CLOSED"))
     expect_tokens(400)
+    wait_until(lambda: watcher.evaluate("(source) => source.readyState === EventSource.CLOSED"))
+    expect(page).to_have_title("completed 0.5")
 
 
 def test_job_page_follows_the_output(page: Page, app: EchoMQ, dashboard: Callable[..., str]) -> None:

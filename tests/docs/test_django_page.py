@@ -1,6 +1,7 @@
 """Run the Django guide's project, and serve the documented view for server-sent events under ASGI and WSGI."""
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -40,7 +41,7 @@ from . import tasks, views
 def ask(request):
     request.session["jobs"] = [str(tasks.answer.enqueue().job_id)]
     return HttpResponse(request.session["jobs"][0])
-urlpatterns = [path("ask", ask), path("output/<job_id>", views.output)]
+urlpatterns = [path("ask", ask), path("output/<job_id>", views.output), path("progress/<job_id>", views.progress)]
 """,
 }
 SERVERS = {
@@ -82,11 +83,12 @@ def test_shop_passes_its_tests(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("interface", SERVERS)
-def test_view_streams_output_and_resumes_from_the_last_event_id(interface: str, tmp_path: Path) -> None:
+def test_views_stream_progress_and_output_and_resume(interface: str, tmp_path: Path) -> None:
     (tmp_path / "chat").mkdir()
     for name, source in FILES.items():
         (tmp_path / "chat" / name).write_text(source, encoding="utf-8")
-    environ, has_read = {"DJANGO_SETTINGS_MODULE": "chat.settings", "PYTHONPATH": str(tmp_path)}, threading.Event()
+    modules = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
+    environ, has_read = {"DJANGO_SETTINGS_MODULE": "chat.settings", "PYTHONPATH": modules}, threading.Event()
     with (
         valkey_server() as server,
         EchoMQ(server.url) as app,
@@ -96,6 +98,7 @@ def test_view_streams_output_and_resumes_from_the_last_event_id(interface: str, 
 
         @app.task(name="answer")
         def answer(ctx: Context) -> None:
+            ctx.progress(0.5)
             ctx.emit("one")
             has_read.wait(2 * WAIT_TIMEOUT_S)  # A buffered response times out first.
             ctx.emit("two\n")
@@ -104,9 +107,14 @@ def test_view_streams_output_and_resumes_from_the_last_event_id(interface: str, 
             path = f"/output/{client.get('/ask').text}"
             with client.stream("GET", path) as response:
                 cursor = next(line for line in response.iter_lines() if line.startswith("id: ")).removeprefix("id: ")
+            progress = path.replace("output", "progress")
+            with client.stream("GET", progress) as response:
+                assert response.headers["Content-Type"] == "text/event-stream"
+                assert json.loads(next(response.iter_lines()).removeprefix("data: "))["fraction"] == 0.5
             has_read.set()
             rest = client.get(path, headers={"Last-Event-ID": cursor}).text
         assert [json.loads(data)["value"] for data in re.findall("data: (.*)", rest)] == ["two\n"]
         assert rest.endswith("event: end\ndata:\n\n")
         assert client.get(path, headers={"Last-Event-ID": "x"}).status_code == 400
-        assert httpx.get(url + path).status_code == 404
+        assert '"state": "completed", "attempts": 1, "done": true, "fraction": 0.5' in client.get(progress).text
+        assert [httpx.get(url + each).status_code for each in (path, progress)] == [404, 404]

@@ -64,6 +64,8 @@ EXTRA_REQUESTS = {
 def more(send, job):
     return {
         "without a customer": send("POST", "/shout/hello", None),
+        "progress": send("GET", f"/progress/{job}"),
+        "progress of another customer": send("GET", f"/progress/{job}", "corner-shop"),
         "output": send("GET", f"/output/{job}"),
         "output of another customer": send("GET", f"/output/{job}", "corner-shop"),
         "bad cursor": send("GET", f"/output/{job}", after="x"),
@@ -83,6 +85,8 @@ def more(send, job):
 }
 STATUS = {
     "result": 200,
+    "progress": 200,
+    "progress of another customer": 404,
     "output": 200,
     "output of another customer": 404,
     "bad cursor": 400,
@@ -143,6 +147,8 @@ def test_views_enqueue_jobs_and_return_results(framework: str, project: Path) ->
     assert json.loads(responses["result"][1]) == {"result": "HELLO"}
     assert "Acme Corp" in responses["invalid lane"][1]
     if framework == "fastapi":
+        last = json.loads(responses["progress"][1].removeprefix("data: "))
+        assert (last["state"], last["done"], last["message"]) == ("completed", True, "converting")
         assert responses["output"][1].endswith('"HELLO "}\n\nevent: end\ndata:\n\n')
 
 

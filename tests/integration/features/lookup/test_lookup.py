@@ -17,8 +17,11 @@ from echomq.errors import ConnectionFailedError, DecodeError
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.retention.calls import index_results
 from echomq.tasks import Task
+from echomq.testing import server_app
+from tests.integration.features.lookup import web_tasks
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S
+from tests.support.workers import running_worker
 
 KEYS = f"{'ab' * 32},hash:{'cd' * 32}"
 
@@ -119,3 +122,15 @@ def test_outage_is_not_mistaken_for_an_unknown_job(tmp_path: Path) -> None:
         with pytest.raises(ConnectionFailedError):
             app.handle("JOB0HZZZZZZZZZ").status()
         assert app.handle("malformed").status().state == "absent"
+
+
+@pytest.mark.slow
+async def test_one_view_serves_the_jobs_of_sync_and_async_tasks(server: RealServer, queue: str) -> None:
+    with server_app(server.url, web_tasks.app):
+        async with web_tasks.app as app, running_worker(Worker(app, queue)):
+            for task, result in ((web_tasks.load, web_tasks.Summary(7)), (web_tasks.count, (7, 0))):
+                job_id = str((await task.options(queue=queue).aenqueue(7)).job_id)
+                *_, last = [event.to_sse() async for event in app.handle(job_id).aevents(keepalive=15)]
+                assert '"done": true, "fraction": 1' in last
+                assert '"data": {"rows": 7}' in last
+                assert await app.handle(job_id).aresult(0) == result

@@ -44,6 +44,7 @@ def test_jobs_are_spread_over_the_primaries_and_found_again(cluster: ClusterDepl
         ids = [task.options(lane=number).enqueue(number).job_id for number in range(12)]
         test.drain()
         assert [task.handle(job_id).result(30) for job_id in ids] == [2 * number for number in range(12)]
+        assert [app.handle(job_id).result(30) for job_id in ids] == [2 * number for number in range(12)]
 
 
 @pytest.mark.slow
@@ -106,6 +107,7 @@ def test_new_client_does_not_need_the_node_of_the_first_shard(cluster: ClusterDe
         with open_app(SHARDS) as app:
             job = app.task(double).options(lane=lane).enqueue(1)
             assert app.jobs("outage").get_state(job.job_id) is StoredState.PENDING
+            assert app.handle(job.job_id).status().state == "pending"
             with pytest.raises(ConnectionFailedError):
                 app.jobs("outage").counts()
         with open_app(3) as app, pytest.raises(ShardCountError):

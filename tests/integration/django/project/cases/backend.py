@@ -39,6 +39,14 @@ class BackendTests(TestCase):
         assert result.enqueued_at < result.started_at == result.last_attempted_at <= result.finished_at
         assert self.signals(result) == ["READY", "RUNNING", "SUCCESSFUL"]
 
+    def test_id_alone_opens_either_kind_of_task(self):
+        with transaction.atomic():
+            standard_job, own_job = app.handle(add.enqueue(1, b=2).id), app.handle(write.enqueue("a").job_id)
+            assert (standard_job.status().awaits_commit, own_job.status().awaits_commit) == (True, True)
+        self.jobs.drain()
+        assert app.handle(standard_job.job_id).result() == {"sum": [3]}
+        assert type(app.handle(own_job.job_id).result()) is tuple
+
     def test_result_has_the_arguments_that_were_passed(self):
         result = add.enqueue({1: 2}, b={"$echomq": "uuid"})
         stored = add.get_result(result.id)
