@@ -137,3 +137,11 @@ class AttributeHint:
 
     def __get__(self, instance: object, owner: type | None = None) -> NoReturn:
         raise AttributeError(self._message)
+
+
+def to_text(value: object) -> str:
+    """Return `str(value)` as valid UTF-8. Never raises."""
+    try:
+        return str(value).encode("utf-8", "replace").decode()
+    except Exception:
+        return f"<{type(value).__name__}>"

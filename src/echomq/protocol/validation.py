@@ -30,6 +30,9 @@ MAX_PAUSE_MS = 365 * 24 * 3600 * 1000
 MAX_PROGRESS_BYTES = 4 * 1024
 """Progress is kept small because the script scans it and publishes it to every subscriber."""
 
+MAX_PROGRESS_DATA_BYTES = 4_000
+"""Leaves room in a report for any fraction, and for a message that has been cut."""
+
 MAX_CHECKPOINT_BYTES = 64 * 1024
 """Checkpoints are kept small because workers read them in batches."""
 

@@ -25,9 +25,9 @@ import msgspec
 from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shielded_iterator
+from echomq._utils.text import to_text
 from echomq._utils.validation import Duration, check_number, to_ms, to_unix_ms
 from echomq.engine.tasks.lifespans import LifespanResources
-from echomq.engine.tasks.progress import ProgressReports, to_text
 from echomq.engine.tasks.retry import BackoffOption, Fail, RetryPolicy
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
@@ -40,6 +40,8 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 if TYPE_CHECKING:
     import typing_extensions
+
+    from echomq.engine.tasks.progress import ProgressReports
 
     V = typing_extensions.TypeVar("V", default=Any)  # `typing` only has defaults from Python 3.13.
 else:
@@ -234,7 +236,7 @@ class ContextJob(Protocol):
         ...
 
     @property
-    def reports(self) -> ProgressReports:
+    def reports(self) -> "ProgressReports":
         """Encodes the progress reports of this attempt."""
         ...
 

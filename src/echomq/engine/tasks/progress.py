@@ -6,16 +6,18 @@ A report is a JSON object with the optional fields `fraction`, `message` and `va
 import logging
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
+from echomq._utils.text import to_text
+from echomq._utils.validation import to_plain_number
 from echomq.errors import InvalidOptionError, PayloadTooLargeError
+from echomq.protocol.validation import MAX_PROGRESS_DATA_BYTES
+from echomq.serialization.codecs import describe_codec_error, encode
+from echomq.serialization.durable import encode_unchecked
 from echomq.serialization.roundtrip import field_names
 from echomq.serialization.tags import TypeRegistry
-
-MAX_DATA_BYTES: Final = 4_000
-"""Leaves room in `MAX_PROGRESS_BYTES` for any fraction, and for a message that has been cut."""
 
 
 class ProgressReports:
@@ -72,12 +74,19 @@ def encode_progress(fraction: float | None, message: str | None, data: bytes | N
     return msgspec.json.encode(fields)
 
 
-def to_text(value: object) -> str:
-    """Return `str(value)` as valid UTF-8. Never raises."""
+def encode_yielded(task_name: str, value: object) -> bytes:
+    """Encode a yielded value as progress: a float from 0 to 1 is the fraction, and a string is the message."""
+    if type(value) not in (float, int, str):
+        value = to_plain_number(value)
+    if isinstance(value, float) and 0 <= round(value, 9) <= 1:  # A sum of fractions can miss 1 slightly.
+        return encode_progress(value, None)
+    if isinstance(value, str):
+        return encode_progress(None, value)
     try:
-        return str(value).encode("utf-8", "replace").decode()
-    except Exception:
-        return f"<{type(value).__name__}>"
+        return encode_progress(None, None, encode("json", value))
+    except Exception as error:
+        problem = f"{task_name} yielded {type(value).__name__}, which cannot be encoded: {describe_codec_error(error)}"
+        return encode_progress(None, problem)
 
 
 def _is_structured(message: object) -> bool:
@@ -88,10 +97,8 @@ def _is_structured(message: object) -> bool:
 
 
 def _encode_data(data: object, types: TypeRegistry) -> bytes:
-    from echomq.serialization.durable import encode_unchecked  # noqa: PLC0415 - producers do not need it
-
-    if len(encoded := encode_unchecked(data, types)) > MAX_DATA_BYTES:
-        raise PayloadTooLargeError("progress", len(encoded), MAX_DATA_BYTES)
+    if len(encoded := encode_unchecked(data, types)) > MAX_PROGRESS_DATA_BYTES:
+        raise PayloadTooLargeError("progress", len(encoded), MAX_PROGRESS_DATA_BYTES)
     return encoded
 
 

@@ -34,7 +34,6 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import Interrupt
 from echomq._utils.redaction import NO_SECRETS, Redactor, SecretValues
 from echomq.engine.tasks import context
-from echomq.engine.tasks.progress import ProgressReports
 from echomq.engine.tasks.retry import DeadLetter, find_control_flow
 from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.attempt.outcome import (
@@ -58,7 +57,6 @@ from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE, MAX_PAYLOAD_BYTES
 from echomq.serialization.encryption import NO_KEYS, Keyring
@@ -70,8 +68,10 @@ if TYPE_CHECKING:  # The supervisor imports this module, but runs no jobs.
     from echomq.engine.session.runner_aio import AsyncCallRunner
     from echomq.engine.session.runner_sync import SyncCallRunner
     from echomq.engine.tasks.batch import BatchItem
+    from echomq.engine.tasks.progress import ProgressReports
     from echomq.engine.tasks.registry import TaskRequest
     from echomq.engine.worker.attempt.expiry import StartDeadline
+    from echomq.protocol.queries.records import StoredJob
 
 
 A = TypeVar("A", bound="Attachment")
@@ -247,7 +247,7 @@ class Tick(msgspec.Struct, frozen=True, array_like=True):
     identity: str | None
 
     @classmethod
-    def of(cls, keys: QueueKeys, row: StoredJob, zone: str | None) -> Self | None:
+    def of(cls, keys: QueueKeys, row: "StoredJob", zone: str | None) -> Self | None:
         """Return the tick of a stored job, if it has one."""
         if row.tick_ms is None:
             return None
@@ -366,7 +366,7 @@ class ActiveJob(AttemptState):
     sentry_scopes: Any = None
     """Belongs to `sentry.py`. None unless the application uses Sentry."""
     _state: dict[str, Any] | None = None
-    _reports: ProgressReports | None = None
+    _reports: "ProgressReports | None" = None
     _secrets: SecretValues | None = None
     _secret_parts: list[object] | None = None
     _redactor: Redactor | None = None
@@ -443,9 +443,11 @@ class ActiveJob(AttemptState):
         return self._state
 
     @property
-    def reports(self) -> ProgressReports:
+    def reports(self) -> "ProgressReports":
         """Encodes the progress reports of this attempt, created on first use."""
         if self._reports is None:
+            from echomq.engine.tasks.progress import ProgressReports  # noqa: PLC0415 - most jobs report nothing
+
             types = TypeRegistry() if self.request is None else self.request.definition.schema.types
             self._reports = ProgressReports(types)
         return self._reports

@@ -269,6 +269,23 @@ def test_command_shows_the_redacted_data(server: RealServer, queue: str, monkeyp
     assert shown in cli(f"job show {job.job_id}").stdout
 
 
+def test_command_hides_a_report_whose_arguments_are_gone(
+    server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def log_in(ctx: Context, password: str) -> None:
+        ctx.progress(0.5, f"trying {password}", data=[password])
+        raise Retry(delay=3600)
+
+    monkeypatch.setenv("ECHOMQ_URL", server.url)
+    with EchoMQ(server.url, queue=queue) as app:
+        job = app.task(executor="thread")(log_in).enqueue("hunter2")
+        run(app)
+        job.cancel()
+    shown = cli(f"job show {job.job_id} --json").data["progress"]
+    assert json.loads(shown) == {"fraction": 0.5, "message": "[redacted]"}
+    assert "trying hunter2" in cli(f"job show {job.job_id} --reveal").stdout
+
+
 def test_reader_of_steps_ignores_the_report() -> None:
     stored = add_report(None, b'{"fraction":1}')
     assert zlib.decompress(stored) == zlib.decompress(NO_JOURNAL) == b"\x90"

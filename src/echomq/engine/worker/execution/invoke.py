@@ -19,12 +19,10 @@ from typing import Any, Final, Protocol, TypeVar
 from echomq._utils.event_loop import run_coroutine, run_in_thread
 from echomq._utils.interrupts import interruptible
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
-from echomq._utils.validation import to_plain_number
 from echomq.engine.tasks.context import Context, ContextBackend, Dependency
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
-from echomq.engine.tasks.progress import encode_progress
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
 from echomq.engine.worker.execution.ambient import find_flask_app, new_flask_context
 from echomq.engine.worker.execution.callbacks import TaskCallbacks
@@ -32,7 +30,6 @@ from echomq.engine.worker.execution.dependencies import Injector
 from echomq.engine.worker.job import ActiveBatch, ActiveJob
 from echomq.engine.worker.log import LOG
 from echomq.errors import InvalidResultError, InvalidTaskError
-from echomq.serialization.codecs import describe_codec_error, encode
 
 T = TypeVar("T")
 
@@ -363,24 +360,11 @@ def _reject_awaitable(name: str, value: object) -> object:
 
 
 async def _stream_progress(job: ActiveJob, values: AsyncIterator[object], backend: ContextBackend) -> None:
+    from echomq.engine.tasks.progress import encode_yielded  # noqa: PLC0415 - most jobs report nothing
+
     try:
         async for value in values:
-            await backend.aupdate(job, _encode_yielded(job.task_name, value))
+            await backend.aupdate(job, encode_yielded(job.task_name, value))
     finally:
         if (aclose := getattr(values, "aclose", None)) is not None:
             await aclose()
-
-
-def _encode_yielded(task_name: str, value: object) -> bytes:
-    """Encode a yielded value as progress: a float from 0 to 1 is the fraction, and a string is the message."""
-    if type(value) not in (float, int, str):
-        value = to_plain_number(value)
-    if isinstance(value, float) and 0 <= round(value, 9) <= 1:  # A sum of fractions can miss 1 slightly.
-        return encode_progress(value, None)
-    if isinstance(value, str):
-        return encode_progress(None, value)
-    try:
-        return encode_progress(None, None, encode("json", value))
-    except Exception as error:
-        problem = f"{task_name} yielded {type(value).__name__}, which cannot be encoded: {describe_codec_error(error)}"
-        return encode_progress(None, problem)

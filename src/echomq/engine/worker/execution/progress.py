@@ -16,14 +16,13 @@ import msgspec
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.redaction import REDACTED
-from echomq.engine.tasks.progress import MAX_DATA_BYTES
 from echomq.engine.worker.job import ActiveBatch, ActiveJob, QueueResources
 from echomq.engine.worker.log import hide_for_storage, log_job_event
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError
 from echomq.protocol import Gone, Stale
 from echomq.protocol.attempt.calls import update_progress
-from echomq.protocol.validation import MAX_PROGRESS_BYTES
+from echomq.protocol.validation import MAX_PROGRESS_BYTES, MAX_PROGRESS_DATA_BYTES
 from echomq.serialization.codecs import cut_to_json_size
 
 _SLOW_FAILURE_S: Final = 1.0
@@ -103,7 +102,7 @@ def fit_progress(job: ActiveJob, data: bytes) -> bytes:
         # `hide_for_storage` explains why a batch hides more.
         hidden = job.redactor.hide(value, uses_hook=False) if is_batch else job.secrets.hide(value)
         if hidden != value:  # The placeholders can be longer than the secrets.
-            report["value"] = hidden if len(msgspec.json.encode(hidden)) <= MAX_DATA_BYTES else REDACTED
+            report["value"] = hidden if len(msgspec.json.encode(hidden)) <= MAX_PROGRESS_DATA_BYTES else REDACTED
     if "message" in report:
         # Hide first, because a secret that has been cut in two would not be found.
         message = hide_for_storage(job, report["message"])

@@ -11,17 +11,17 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
-from msgspec import Struct, structs
+from msgspec import Struct, json, structs
 
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.errors import InvalidIdError
-from echomq._utils.redaction import Redactor
+from echomq._utils.redaction import REDACTED, Redactor
 from echomq._utils.text import pluralize
 from echomq.engine.tasks.states import SCHEDULED_STATES, JobState
 from echomq.engine.tasks.status import JobStatus, WaitReason, is_scheduled
 from echomq.features.admin.workers.activity import WorkerInfo
 from echomq.features.admin.workers.grouping import group_processes, merge_processes
-from echomq.features.history.record import JobRecord
+from echomq.features.history.record import JobRecord, is_tombstone
 from echomq.protocol.ids import JobId
 from echomq.protocol.lanes.records import LaneInfo, WaitingLane
 from echomq.protocol.limits.calls import UNLIMITED_CONCURRENCY
@@ -205,7 +205,7 @@ class JobDetails(Struct, frozen=True, kw_only=True):
 
 
 def redact_errors(details: JobDetails, redactor: Redactor) -> JobDetails:
-    """Return a copy for display, without secrets in its errors and reasons. Its other data is unchanged."""
+    """Return a copy for display, without secrets in its errors, its reasons and a tombstone's progress."""
     job, status, redactor = details.record, details.status, redactor_for(details.record.payload, redactor)
 
     def hide(error: str | None) -> str | None:
@@ -213,6 +213,10 @@ def redact_errors(details: JobDetails, redactor: Redactor) -> JobDetails:
 
     attempts = tuple(replace(attempt, error=hide(attempt.error)) for attempt in job.attempts)
     status = replace(status, error=hide(status.error), cancel_reason=hide(status.cancel_reason))
+    if is_tombstone(job) and (status.message is not None or status.data is not None):
+        # The report may quote arguments that the redactor would hide, but a tombstone has no arguments to look for.
+        report = json.encode({"fraction": status.fraction, "message": REDACTED})
+        status = replace(status, progress=report, data=None)
     job = replace(job, error=hide(job.error), attempts=attempts)
     reasons = replace(status, waiting_step=redactor.text(job.task, "step", status.waiting_step)).reasons
     return structs.replace(details, record=job, status=status, reasons=reasons)
