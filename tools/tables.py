@@ -167,6 +167,11 @@ EXTENSION_KEYS = [
             " charged for its jobs"
         ),
     ),
+    (
+        "gate:standby:<gate>",
+        "zset",
+        "Unblocked jobs [on standby](gates.md#standby); score is the band of the job's lane",
+    ),
     ("gate:line:<gate>", "zset", "Unfinished jobs of an ordered gate; the score gives their [order](gates.md#order)"),
     ("gate:bucket:<gate>", "string", "The gate's token bucket; expires"),
     ("gate:quota:<gate>", "string", "What has been charged to the gate's [quotas](gates.md#quotas); expires"),

@@ -398,7 +398,9 @@ class QueueKeys:
         """Return the key of the state of a lane's rate limit."""
         return b"%b:%b" % (self.bucket, check_lane(name))
 
-    def gate(self, part: Literal["holders", "waiting", "line", "share", "bucket", "quota"], name: str) -> bytes:
+    def gate(
+        self, part: Literal["holders", "waiting", "line", "share", "standby", "bucket", "quota"], name: str
+    ) -> bytes:
         """Return one of the keys of a gate."""
         return b"%bgate:%b:%b" % (self.base, part.encode(), check_gate(name))
 

@@ -24,7 +24,6 @@ from echomq.features.clock_jumps.worker import find_earlier_run
 from echomq.features.schedules.sync import register_schedules
 from echomq.features.task_processes.subprocesses import export_process_index
 from echomq.protocol.clock.calls import rewind_times
-from echomq.protocol.gates.calls import get_gate_pauses
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.schedules.calls import list_schedules, remove_schedule, rewind_schedule
@@ -44,6 +43,7 @@ DEFAULT_DRAIN_LIMIT: Final = 1_000
 
 # How many jobs and schedules `run_for` reads to find the next due time.
 _LOOKAHEAD: Final = 100
+_FIRST_BY_SCORE: Final = ("BYSCORE", "LIMIT", 0, 1, "WITHSCORES")
 _ONE_AT_A_TIME: Final = WorkerOptions(concurrency=1)
 
 
@@ -369,17 +369,19 @@ class MemoryApp(AppUnderTest):
             self.clock.move_to_ms(min(await self._next_due_ms(end_ms), end_ms))
 
     async def _next_due_ms(self, end_ms: int) -> int:
-        """Return the next time at which a job or schedule is due, a lease expires or a limit lets a job start."""
+        """Return the next time at which a job or schedule is due, a lease expires or a limit may let a job start."""
         due: list[int | None] = []
+        now_ms, session = self.clock.unix_ms(), state_of(self.app).session.aio
         for queue in self._queues(()):
             jobs = self.app.ajobs(queue)
             for name in (SetName.SCHEDULE, SetName.ACTIVE):
                 due += [job.at_ms for job in (await jobs.browse(name, limit=_LOOKAHEAD)).jobs]
             due += [entry.next_at_ms for entry in (await self.app.aschedules(queue).list(limit=_LOOKAHEAD)).schedules]
             for shard in await jobs.shards():
-                paused = await state_of(self.app).backend.aio.runner.run(get_gate_pauses(shard.keys, limit=1))
-                due += [(await shard.get_limits()).next_start_ms, *(each.pause.until_ms for each in paused.limiters)]
-        now_ms = self.clock.unix_ms()
+                due.append((await shard.get_limits()).next_start_ms)
+                match await session.command("ZRANGE", shard.keys.gates, now_ms + 1, end_ms, *_FIRST_BY_SCORE):
+                    case [_, bytes(check_at)]:
+                        due.append(int(check_at))
         return min((at_ms for at_ms in due if at_ms is not None and at_ms > now_ms), default=end_ms)
 
 

@@ -42,9 +42,9 @@ def _by_name(**names_by_type: str) -> dict[str, str]:
 QUEUE_KEY_TYPES: Final = _by_name(
     zset="""
         pending active schedule dead dead:cancelled cancelled g: lanes share:line share:idle gpauses throttled
-        gates gate_lanes gate:holders: gate:waiting: gate:share: gate:line: unique schedules repeat moves expiries
+        gates gate_lanes gate:holders: gate:waiting: gate:share: gate:standby: gate:line: unique schedules repeat moves
         workflows workflows:due workflows:busy workflows:targets outputs outputs:written tags tags:due tags:done
-        schedules_unfired gate_pauses
+        schedules_unfired gate_pauses expiries
     """,
     hash="""
         meta metrics:completed metrics:failed metrics:cancelled glimit gactive gweight gdefaults grate gpaused_by share

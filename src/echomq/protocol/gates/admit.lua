@@ -28,8 +28,8 @@
 -- job for a few seconds. An ordered gate also has a *line* of jobs, of which only the first, the *head*, may start. A
 -- *quota* limits the jobs, or their total cost, in a period, and its *pace* spreads them over that period.
 --
--- A job that the operator's limit refuses keeps a reservation at its declared gate, so that the two gates do not pass
--- jobs back and forth. A job that is refused because its task is paused keeps no reservation.
+-- A job that its second gate refuses keeps a reservation at its first gate, so that the two gates do not pass jobs back
+-- and forth. A job that is refused because its task is paused keeps no reservation.
 --
 -- A gate that is [paused](gates.md#pauses) refuses every job. After the pause, it admits one job at a time, the *probe*,
 -- until `advance_gates` reports that the probe has succeeded.
@@ -40,6 +40,7 @@
 --@use set_wait
 --@use now_ms
 --@use load_gate
+--@use add_waiting
 --@use check_rule
 --@use declare_rule
 --@use join_line
@@ -48,9 +49,11 @@
 --@use pick_gate
 --@use parse_int
 --@use read_key
+--@use try_read
 
 local call, base, now = redis.call, base_key, now_ms()
-local job, status, rejection = load_attempt(job_key, token, 'cancel', 'steps', 'wait', 'gate', 'ordered', 'overtaken')
+local job, status, rejection =
+  load_attempt(job_key, token, 'group', 'cancel', 'steps', 'wait', 'gate', 'ordered', 'overtaken')
 if status == 'broken' then
   return rejection
 end
@@ -86,12 +89,27 @@ end
 local last_gate, last_wait = wait_gate(job)
 local unblocked_by = last_wait == 'unblocked' and last_gate
 
+-- The first gate is the one whose jobs all need the second gate too, so that a reservation there is in no job's way.
+-- That is the declared gate, unless several tasks share it as a whole.
+local first, second = declared, operator
+if operator and gate == rule_name and gate ~= task .. ':' and not declared.is_ordered then
+  first, second = operator, declared
+end
+local standby_at -- The gate that has unblocked the job without a reservation.
+for _, each in ipairs({ declared or false, operator }) do
+  if each and each.name == unblocked_by and each.has_waiting and not each.expiries[id] then
+    standby_at = try_read('ZSCORE', each.standby, id) and each
+  end
+end
+
 -- Return whether the gate `each` lets the job start: it is the job's turn, and the gate's quotas, concurrency and rate
 -- all have room for the job.
 local function has_room(each)
   -- A job that is already a holder keeps its place. So does an unblocked job, even if its reservation has run out.
   local expiry = forget_holder(each, id)
-  local is_reserved = expiry ~= nil or unblocked_by == each.name or unblocked_by == task
+  -- It is also the turn of a job on standby, but that job only gets room that has not been reserved.
+  local is_unblocked = unblocked_by == each.name or (second and unblocked_by == second.name)
+  local is_reserved = expiry ~= nil or (is_unblocked and each ~= standby_at)
   local reserved_ahead = is_reserved and 0 or each.reserved
 
   if each.pause and (each.is_key_paused or reserved_ahead > 0 or (each.probe or id) ~= id) then
@@ -103,7 +121,7 @@ local function has_room(each)
     local is_line_empty = not each.head and #each.finished < MAX_HEAD_SEARCH
     is_next = (each.head == id or is_line_empty) and not find_missing_from_line(each)
   else
-    is_next = is_reserved or not each.has_waiting
+    is_next = is_reserved or is_unblocked or not each.has_waiting
   end
 
   local fits_quotas = true
@@ -134,13 +152,13 @@ end
 
 -- Find the gate that refuses the job, if any.
 local refused_by
-local keeps_reservation = false -- at the declared gate, while the job waits for the operator's limit
+local keeps_reservation = false -- at the first gate, while the job waits for the second
 if operator and operator.is_paused then
   refused_by = operator
-elseif declared and not has_room(declared) then
-  refused_by = declared
-elseif operator and not has_room(operator) then
-  refused_by, keeps_reservation = operator, true
+elseif first and not has_room(first) then
+  refused_by = first
+elseif second and not has_room(second) then
+  refused_by, keeps_reservation = second, true
 end
 
 -- Delete the row's reason for waiting first. A deletion is allowed at maxmemory, and so is every write after the first.
@@ -166,13 +184,19 @@ end
 -- Count the job at each gate. A holder's score is 0 if it runs, and otherwise the end of its reservation.
 -- If a rate or quota limits the gate and jobs are blocked, `advance_gates` has to schedule the next job right away.
 local needs_advance = false
+if standby_at and standby_at ~= refused_by then -- Otherwise `block` does this, so that no later job takes the turn.
+  --@use end_standby
+  end_standby(base, standby_at.name, id)
+  charge_standby(base, standby_at, id, job.group)
+  needs_advance = true
+end
 for _, each in ipairs({ declared or false, operator }) do
   if each then
     call('ZREM', each.holders, id)
     call('ZADD', gates_key, format_int(now + RESERVATION_MS), each.name)
     if not refused_by and (each.concurrency or each.pause) then
       call('ZADD', each.holders, 0, id)
-    elseif keeps_reservation and each == declared then
+    elseif keeps_reservation and each == first then
       call('ZADD', each.holders, format_int(now + RESERVATION_MS), id)
     end
     if each.throttle then
@@ -188,7 +212,7 @@ if quotas then
     call('HDEL', job_key, 'cost', 'overtaken')
   elseif quotas.max_cost then
     call('HSET', job_key, 'cost', format_int(own_cost))
-    if refused_by == declared and unblocked_by == gate then
+    if refused_by == declared and unblocked_by == gate and not standby_at then
       call('HSET', job_key, 'overtaken', 1)
     end
   end

@@ -24,10 +24,13 @@
 --
 -- If the job was cancelled after `admit` and has no durable steps to clean up, it is due at once instead, so that the
 -- next claim ends it.
+--
+-- If the queue or lane has a rate limit, up to 100 new jobs that the gate would refuse next are blocked as well.
 --@use load_attempt
 --@use end_lease
 --@use parse_counter
 --@use block_job
+--@use end_standby
 --@use bad_counter_message
 --@use format_int
 --@use load_lane
@@ -64,7 +67,8 @@ for _, key in ipairs({ schedule_key, waiting_key, gates_key }) do
   read_key('ZCARD', key) -- type check
 end
 local is_due = job.cancel and not job.steps
-local wakes_worker = is_due or (throttle and throttle.rate) or (lane and lane.throttle and lane.throttle.rate)
+local has_rate = (throttle and throttle.rate) or (lane and lane.throttle and lane.throttle.rate)
+local wakes_worker = is_due or has_rate
 if wakes_worker then
   load_wake_length(base_key) -- type check
 end
@@ -90,8 +94,14 @@ if is_due then
   defer_job(base_key, id, 0, job.attempts, 'delay')
 else
   -- Both modes, `block` and `skip`, mean that the gate runs its jobs in order.
-  local mode = select(3, split_rule(rule))
-  block_job(base_key, gate, id, job, mode == 'block' or mode == 'skip')
+  local _, rates, mode = split_rule(rule)
+  local is_ordered = mode == 'block' or mode == 'skip'
+  end_standby(base_key, gate, id)
+  block_job(base_key, gate, id, job, is_ordered)
+  if has_rate and rates and not string.find(rates, ',c') then -- Only a worker can tell a cost quota what a job costs.
+    --@use block_followers
+    block_followers(base_key, gate, lane, is_ordered)
+  end
 end
 -- The score 0 makes the next sweep check the gate, in case the worker dies before its `advance_gates`.
 call('ZADD', gates_key, 0, gate)

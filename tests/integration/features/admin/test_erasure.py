@@ -41,6 +41,7 @@ ONLY_IDS_NAMES_AND_NUMBERS = """
     pending active schedule dead meta metrics:completed metrics:failed g:<group>:pending de:<did> ring paused glimit
     gactive gweight wake job:<id>:output:end outputs outputs:written outputs:sizes lanes share:line fresh_next gdefaults
     grate gates gate_rules gate_lanes gate:holders:<gate> gate:waiting:<gate> gate:share:<gate> gate:line:<gate>
+    gate:standby:<gate>
     gate:bucket:<gate> gate:quota:<gate> gate_pauses gate_pause_info gpauses gpaused_by
     throttled bucket bucket:<group> watch wake:<random> unique schedules_unfired
     de:<did>:period schedules history receipts:<prefix> control:<control_id> stacks:<worker_id> series:<period>

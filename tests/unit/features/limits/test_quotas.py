@@ -305,8 +305,7 @@ def test_job_that_no_longer_fits_runs_its_undos(test: MemoryApp) -> None:
     assert (undone, handle.status().state) == ([9], JobState.DEAD)
 
 
-@pytest.mark.parametrize("is_paused", [False, True])
-def test_overtaken_job_keeps_its_next_turn_unless_its_lane_is_paused(test: MemoryApp, is_paused: bool) -> None:
+def test_costly_job_leaves_the_quota_to_cheap_jobs_only_while_its_lane_has_no_permit(test: MemoryApp) -> None:
     ask, other = define(test, Limit(cost="tokens", cost_quota="10/30s")), define(test, Limit(rate="9/s"), name="other")
     lanes = test.app.lanes("default")
     lanes.set_limits("slow", rate="1/55s")
@@ -314,14 +313,12 @@ def test_overtaken_job_keeps_its_next_turn_unless_its_lane_is_paused(test: Memor
     test.drain()
     costly = ask.options(lane="slow").enqueue(10)
     test.drain()
-    ask.enqueue_many([(4,)] * 8)
-    for turn in range(2):
-        other.options(lane="slow").enqueue()  # It takes the lane's permit, so the costly job is claimed late.
-        if turn and is_paused:
-            lanes.pause_for("slow", duration_ms=55_000)
-        for _ in range(28):
-            test.run_for(2)
-    assert (costly.status().state is JobState.COMPLETED) != is_paused
+    cheap = ask.enqueue_many([(4,)] * 8)
+    other.options(lane="slow").enqueue()  # It takes the lane's permit.
+    test.run_for(50)
+    assert [job.status().state is JobState.COMPLETED for job in (cheap[1], costly)] == [True, False]
+    test.run_for(70)
+    assert [job.status().state is JobState.COMPLETED for job in (cheap[-1], costly)] == [False, True]
 
 
 @pytest.mark.parametrize("minutes", [2, 7])

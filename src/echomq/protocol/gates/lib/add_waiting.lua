@@ -95,8 +95,21 @@ local function move_to_band(base, gate, id)
   add_waiting(base, gate.name, id, read_fields(base .. 'job:' .. id, 'group', 'priority'), gate.is_ordered)
 end
 
+-- Charge a lane for a job that starts from standby, and so has had no turn.
+local function charge_standby(base, gate, id, group)
+  local band = lane_band(group)
+  local _, score = read_scores(gate.share, band)
+  if score then
+    write_score(gate.share, band, score + turn_charge(base, gate, id))
+  end
+end
+
+local function has_standby(gate, band)
+  return gate.has_standbys and (try_read('ZCOUNT', gate.standby, format_int(band), format_int(band)) or 0) > 0
+end
+
 -- Return the next job of a gate that is not ordered, and a function that charges its lane if lanes take turns. Returns
--- nil if no job waits, and false if it has only tidied up and has to be called again.
+-- nil if no lane can have a turn, and false if it has only tidied up and has to be called again.
 local function next_waiting(base, gate)
   local call = redis.call
   local first, first_score = unpack(call('ZRANGE', gate.waiting, 0, 0, 'WITHSCORES'))
@@ -108,9 +121,10 @@ local function next_waiting(base, gate)
   local is_clock_lowest = lowest[1] == CLOCK
   local band, score = unpack(lowest, is_clock_lowest and 3 or 1)
   if not band then
-    return first
+    return first and not has_standby(gate, band_of(first_score)) and first or nil
   end
   local id = tonumber(band)
+    and not has_standby(gate, tonumber(band))
     and call('ZRANGE', gate.waiting, format_int(band - 100), format_int(band + 100), 'BYSCORE', 'LIMIT', 0, 1)[1]
   if not id then
     call('ZREM', gate.share, band)

@@ -4,7 +4,7 @@
 -- `sweep_gates` and `admit` call it. It returns the reply of `advance_gates`.
 --
 -- An unblocked job gets a *reservation*, which keeps a slot free for the few seconds in which a worker can claim the
--- job. It gets none if its lane (tenant) is paused, or if the gate's *rule*, its stored limit, has been deleted. A
+-- job. It gets none if its lane cannot start it (see begin_standby), or if the gate's *rule*, its stored limit, has been deleted. A
 -- gate's *holders* are its running jobs and its reservations. `gate.expiries` maps each holder to the end of its
 -- reservation, or to 0 if it runs. An ordered gate has a *line* of jobs, of which only the first, the *head*, may
 -- start. A *quota* limits the jobs, or their total cost, in a period. load_gate describes all fields of a gate.
@@ -27,9 +27,14 @@
 --@use set_wait
 --@use read_key
 --@use try_load_lane
+--@use begin_standby
+--@use wait_gate
 local IDLE_CHECK_MS = 300000 -- A gate is *idle* if no job runs there or is due soon.
 local SOON_MS = 60000
 local MAX_QUOTA_RESERVATIONS = 50 -- Each call reads their costs. More jobs follow as these are admitted.
+
+local MAX_KEPT_RESERVATIONS = 5 -- A call stops checking reservations once it has found this many in order.
+local LANE_CHECK_MS = 250 -- While lanes compete, a job that is unclaimed for this long has its lane checked again.
 
 local function check_gate_keys(base)
   for _, suffix in ipairs({ 'gates', 'active', 'schedule', 'pending' }) do
@@ -56,28 +61,75 @@ local function open_gates(base, gates, ended, now)
     due_at = math.min(due_at, start_at)
   end
 
+  local function release(id, group, lane)
+    call('ZREM', schedule_key, id)
+    call('HSET', base .. 'job:' .. id, 'ready_at', now)
+    make_ready(base, id, base .. 'job:' .. id, group, lane)
+    released = released + 1
+  end
+
+  -- Return whether a job's lane keeps the job from using a reservation. If not, count the reservation for that lane.
+  -- Only the head of an ordered gate may start, so its reservation is in no job's way.
+  local function is_held_by_lane(gate, job, lane, start_at)
+    if not lane or gate.is_ordered or gate.has_no_rule then
+      return false
+    end
+    local ahead = gate.reserved_by_lane[lane] or 0
+    local can_start = can_lane_start(lane, job, ahead, math.max(start_at, now), now)
+    gate.reserved_by_lane[lane] = ahead + (can_start and 1 or 0)
+    return not can_start
+  end
+
+  -- A lane may have been paused or reached a limit since its job was unblocked. Take such reservations back.
+  local function revoke_reservations(gate)
+    local kept = 0
+    for _, id in ipairs(gate.unclaimed) do
+      if kept == MAX_KEPT_RESERVATIONS or budget == 0 then
+        return
+      end
+      local job = gate.expiries[id] and read_fields(base .. 'job:' .. id, 'state', 'wait', 'group', 'unstarted_claims')
+      local lane = job and job.group and try_load_lane(base, job.group)
+      if lane and is_held_by_lane(gate, job, lane, gate.expiries[id] - RESERVATION_MS) then
+        forget_holder(gate, id)
+        call('ZREM', gate.holders, id)
+        if wait_gate(job) == gate.name then -- Otherwise the job waits for its other gate.
+          if job.state == 'scheduled' then
+            release(id, job.group, lane)
+          end
+          begin_standby(gate, id, job.group)
+        end
+        budget = budget - 1
+      else
+        kept = kept + 1
+      end
+    end
+  end
+
   -- Make a blocked job ready, or schedule it if `start_at` is in the future. A job that no longer waits here is
-  -- skipped.
+  -- skipped. Returns whether the job has got a reservation.
   local function unblock(gate, id, start_at)
     local job_key = base .. 'job:' .. id
-    local job = read_fields(job_key, 'attempts', 'wait', 'group')
+    local job = read_fields(job_key, 'attempts', 'wait', 'group', 'unstarted_claims')
     local reason, blocker = read_wait(job)
     if not (reason == 'blocked' and blocker == gate.name and is_blocked(base, id)) then
-      return
+      return false
     end
     local lane = job.group and try_load_lane(base, job.group) or nil
     set_wait(job_key, job.attempts, 'unblocked', gate.name)
-    call('HSET', job_key, 'ready_at', now)
-    if start_at > now or (job.group and not lane) then -- The job of a corrupt lane waits until `promote` can move it.
+    if is_held_by_lane(gate, job, lane, start_at) then
+      release(id, job.group, lane)
+      begin_standby(gate, id, job.group)
+      return false
+    elseif start_at > now or (job.group and not lane) then -- A corrupt lane's job waits until `promote` can move it.
+      call('HSET', job_key, 'ready_at', now)
       schedule_start(id, start_at)
     else
-      call('ZREM', schedule_key, id)
-      make_ready(base, id, job_key, job.group, lane)
-      released = released + 1
+      release(id, job.group, lane)
     end
-    if not (gate.has_no_rule or (lane and lane.paused)) then -- A paused lane must not hold up the others.
+    if not gate.has_no_rule then
       reserve(gate, id, start_at)
     end
+    return not gate.has_no_rule
   end
 
   -- Return how many more jobs may be unblocked. A gate without a rule always has room for another job.
@@ -121,6 +173,10 @@ local function open_gates(base, gates, ended, now)
         call('ZREM', gate.holders, id)
       end
     end
+    gate.reserved_by_lane = {}
+    if gate.has_waiting and gate.unclaimed[1] and call('EXISTS', base .. 'glimit', base .. 'paused') > 0 then
+      revoke_reservations(gate)
+    end
     local reserved_cost = quotas and gate.has_waiting and sum_reserved_costs(base, gate) or 0
     while gate.has_waiting and room(gate) > 0 and not find_missing_from_line(gate) do
       if budget == 0 then
@@ -138,11 +194,12 @@ local function open_gates(base, gates, ended, now)
         if not id or (fits_at > now and gate.reserved > 0) or not remove_waiting(base, gate.name, id) then
           break
         end
-        if charge_lane then
-          charge_lane()
+        if unblock(gate, id, math.max(start_at, fits_at)) then
+          reserved_cost = reserved_cost + cost
+          if charge_lane then
+            charge_lane()
+          end
         end
-        unblock(gate, id, math.max(start_at, fits_at))
-        reserved_cost = reserved_cost + (gate.expiries[id] and cost or 0)
       end
       budget = budget - 1
     end
@@ -166,7 +223,7 @@ local function open_gates(base, gates, ended, now)
     elseif gate.is_key_paused and gate.has_waiting then
       return gate.pause.ends_at
     end
-    local time = score_if_idle
+    local time = gate.has_standbys and now + SOON_MS or score_if_idle
     -- A worker that does not know the limit may run the head without advancing the gate, so check soon afterwards.
     if gate.has_waiting and gate.head then
       local runs_at = call('ZSCORE', base .. 'active', gate.head) and now
@@ -175,9 +232,11 @@ local function open_gates(base, gates, ended, now)
         time = math.max(runs_at, now) + RESERVATION_MS
       end
     end
+    local checks_lanes = gate.has_waiting and gate.reserved > 0 and not gate.is_ordered and do_lanes_compete(base, gate)
     for id, expiry in pairs(gate.expiries) do
       if expiry > now and expiry <= now + SOON_MS then
-        time = math.min(time, expiry)
+        local lane_check_at = checks_lanes and math.max(expiry - RESERVATION_MS, now) + LANE_CHECK_MS
+        time = math.min(time, expiry, lane_check_at or expiry)
       elseif expiry > now and gate.has_waiting then
         -- The reservation ends in over a minute. The gate stays idle, because idle gates are checked when a rule
         -- changes. An idle gate is also due IDLE_CHECK_MS after its last check, so backdate that check to make the gate
@@ -196,8 +255,12 @@ local function open_gates(base, gates, ended, now)
   for _, gate in ipairs(gates) do
     local name = gate.name
     call('ZREM', gates_key, name) -- It is allowed at maxmemory, and so is every write after the first.
+    gate.has_standbys = gate.has_waiting and not gate.has_no_rule and check_standbys(base, gate, now)
     for _, attempt in ipairs(ended[name] or {}) do
       local id = attempt.id
+      if gate.has_standbys then -- The attempt may have ended before it asked the gate.
+        end_standby(base, name, id)
+      end
       if attempt.used_ms then
         settle_turn(base, gate, attempt.group, attempt.used_ms)
       end
@@ -216,7 +279,7 @@ local function open_gates(base, gates, ended, now)
     remove_waiting(base, name, unpack(gate.finished))
     local time = open(gate) and 0 or next_check_score(gate, score_if_idle)
     if not (time and gate.has_waiting) then
-      call('DEL', gate.share)
+      call('DEL', gate.share, gate.standby)
     end
     if time then
       call('ZADD', gates_key, time == math.huge and 'inf' or format_int(time), name)

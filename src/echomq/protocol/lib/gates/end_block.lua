@@ -8,6 +8,7 @@
 -- The job gives up any slot that it has reserved at either gate. Setting the gate's score in `gates` to 0 makes the
 -- next `sweep_gates` pass that slot on. If jobs run in order, the job keeps its place. This never fails the script.
 --@use wait_gate
+--@use end_standby
 --@use remove_waiting
 --@use set_wait
 local function end_block(base, id, job)
@@ -16,6 +17,7 @@ local function end_block(base, id, job)
     return
   end
   remove_waiting(base, blocker, id)
+  end_standby(base, blocker, id)
   for _, gate in ipairs({ blocker, job.gate or nil }) do
     if redis.pcall('ZREM', base .. 'gate:holders:' .. gate, id) == 1 then
       redis.pcall('ZADD', base .. 'gates', 'XX', 0, gate)

@@ -8,12 +8,14 @@
 --
 --   holders, waiting, line   the keys of those sets
 --   share      the key that says which lane (group of jobs) has the next turn; see add_waiting
+--   standby    the key of the jobs that were unblocked without a reservation; see begin_standby
 --   concurrency, throttle, quotas, is_paused, is_ordered   the gate's rule, unless `has_no_rule` is true
 --   pause      the gate's own pause, which may have ended; see read_gate_pause
 --   is_key_paused   whether that pause is in force, whereas `is_paused` is an operator's pause of the whole task
 --   probe      the id of the running job that tries first after that pause
 --   running, reserved   the numbers of valid holders of each kind
 --   expiries   the score of each valid holder by id: 0 if it is running, or else the end of its reservation
+--   unclaimed  the ids of the reservations whose jobs are not active, in the order in which they end
 --   stale      the ids of the holders that are no longer valid
 --   head       the first unfinished job of the line, or nil if there is none among the first 100
 --   finished   the ids before `head`. A dead job only counts as finished in the mode `skip`.
@@ -73,16 +75,11 @@ local function sum_reserved_costs(base, gate)
   return total, overtaken
 end
 
--- The reservation of an overtaken job lasts until the job is claimed, unless its lane is paused. Otherwise cheap jobs
--- could starve a costly job whose lane is slow to get its turn.
-local function is_overtaken_and_unclaimed(base, id, now)
-  local job = read_fields(base .. 'job:' .. id, 'overtaken', 'attempts', 'wait', 'state', 'group')
-  local is_lane_paused = job.group
-    and (
-      read_key('SISMEMBER', base .. 'paused', job.group) == 1
-      or tonumber(read_key('ZSCORE', base .. 'gpauses', job.group) or 0) > now
-    )
-  return job.overtaken and job.state ~= 'dead' and read_wait(job) == 'unblocked' and not is_lane_paused
+-- The reservation of an overtaken job lasts until the job is claimed. Otherwise cheap jobs could starve a costly job
+-- whose lane is slow to get its turn.
+local function is_overtaken_and_unclaimed(base, id)
+  local job = read_fields(base .. 'job:' .. id, 'overtaken', 'attempts', 'wait', 'state')
+  return job.overtaken and job.state ~= 'dead' and read_wait(job) == 'unblocked'
 end
 
 local function load_gate(base, name, now, rule)
@@ -104,9 +101,11 @@ local function load_gate(base, name, now, rule)
     running = 0,
     reserved = 0,
     expiries = {},
+    unclaimed = {},
     stale = {},
     quotas = quotas ~= '' and load_quotas(base, name, quotas, now) or nil,
     share = base .. 'gate:share:' .. name,
+    standby = base .. 'gate:standby:' .. name,
   }
   local throttle = gate.throttle
   if throttle and throttle.left == 0 then -- A gate's bucket is only overdrawn if the server's clock has gone back.
@@ -127,10 +126,11 @@ local function load_gate(base, name, now, rule)
     if
       is_active
       or expiry > now
-      or (expiry > 0 and (is_blocked(base, id) or (gate.quotas and is_overtaken_and_unclaimed(base, id, now))))
+      or (expiry > 0 and (is_blocked(base, id) or (gate.quotas and is_overtaken_and_unclaimed(base, id))))
     then
       local kind = expiry == 0 and 'running' or 'reserved'
       gate[kind], gate.expiries[id] = gate[kind] + 1, expiry
+      gate.unclaimed[#gate.unclaimed + 1] = not is_active and id or nil
     else
       gate.stale[#gate.stale + 1] = id
     end

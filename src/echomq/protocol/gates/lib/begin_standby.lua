@@ -1,0 +1,69 @@
+-- A gate must not keep room for a job whose lane cannot start it, because the other lanes could use that room.
+-- open_gates therefore unblocks such a job without a reservation. The job is then on *standby*: it waits in its lane,
+-- whose own limits decide when it is claimed. Until the job asks the gate again, its lane has no turns, and so costs the
+-- gate no work. The sorted set `standby` scores these jobs by their bands. See docs/protocol/gates.md.
+--@use add_waiting
+--@use band_of
+--@use end_standby
+--@use format_int
+--@use parse_counter
+--@use read_fields
+--@use try_read
+local REFUSALS_PER_WAIT = 10
+local STANDBY_CHECKS = 5
+
+-- Return whether a gate should reserve a start at `start_at` for `job`, which has fields of its row. `ahead` counts the
+-- gate's other reservations that wait for the same lane.
+local function can_lane_start(lane, job, ahead, start_at, now)
+  local throttle, limit = lane.throttle, lane.limit or lane.default_limit
+  local opens_at = throttle and throttle.opens_at() or now
+  if lane.paused or (throttle and (throttle.paused_until or 0) > start_at) then
+    return false
+  end
+  -- If other jobs keep a lane at its limit, the lane and a busy gate may never have room at the same moment. The gate
+  -- therefore waits for the lane now and then.
+  local refusals = parse_counter(job.unstarted_claims or '0') or 0
+  if refusals > 0 and refusals % REFUSALS_PER_WAIT == 0 then
+    return opens_at <= start_at + RESERVATION_MS
+  elseif start_at > now + RESERVATION_MS then -- The lane's running jobs may well have ended by then.
+    return opens_at <= start_at
+  end
+  local has_slot = not limit or lane.in_flight + ahead < limit
+  local gets_next_permit = lane.depth == 0 and ahead == 0 and opens_at <= start_at
+  return has_slot and (not throttle or throttle.left > ahead or gets_next_permit)
+end
+
+-- Return whether a lane is blocked at a gate at which another lane may have a reservation.
+local function do_lanes_compete(base, gate)
+  local first_score = redis.call('ZRANGE', gate.waiting, 0, 0, 'WITHSCORES')[2]
+  if not first_score or redis.call('EXISTS', gate.share) == 1 then
+    return first_score
+  end
+  local holder = redis.call('ZRANGE', gate.holders, -1, -1)[1]
+  local group = holder and read_fields(base .. 'job:' .. holder, 'group').group
+  return group and lane_band(group) ~= band_of(first_score)
+end
+
+local function begin_standby(gate, id, group)
+  redis.pcall('ZADD', gate.standby, format_int(lane_band(group)), id)
+  gate.has_standbys = true
+end
+
+-- A worker that does not know of standbys, such as one of another implementation, runs a job without ending its
+-- standby. Look for such jobs among a few, which are picked by a hash of the time. Returns whether there were any jobs.
+local function check_standbys(base, gate, now)
+  local count = try_read('ZCARD', gate.standby) or 0
+  if count == 0 then
+    return false
+  end
+  local first = tonumber(string.sub(redis.sha1hex(format_int(now)), 1, 7), 16)
+    % math.ceil(count / STANDBY_CHECKS)
+    * STANDBY_CHECKS
+  for _, id in ipairs(redis.call('ZRANGE', gate.standby, first, first + STANDBY_CHECKS - 1)) do
+    local state = read_fields(base .. 'job:' .. id, 'state').state
+    if state ~= 'pending' and state ~= 'active' then
+      end_standby(base, gate.name, id)
+    end
+  end
+  return true
+end
