@@ -9,8 +9,8 @@
 #   make test-fast     run only the tests of `make test`, without the linters and mypy
 #   make test-slow     run the tests that start processes or take long
 #   make test-servers  run the server-dependent tests on other Valkey and Redis versions
-#   make test-browser  run the tests of the dashboard and the site in Chromium, which must be installed
-#   make test-postgres run the Django tests that need PostgreSQL, which must be installed
+#   make test-browser  run the tests of the dashboard, the site and examples/saas (needs Chromium and PostgreSQL)
+#   make test-postgres run the tests of Django and examples/saas that need PostgreSQL, which must be installed
 #   make test-databases run the outbox tests on PostgreSQL and MariaDB, which must be installed
 #   make test-prometheus run the tests that need Prometheus and promtool, which must be installed
 #   make test-celery   run Celery's own task, canvas and inspect tests on echomq and on stock Celery (ARGS=--deterministic)
@@ -115,10 +115,10 @@ test-servers: $(DEV)
 
 # One browser per core: unlike the other tests, these rarely wait.
 test-browser: $(DEV) $(VENV)/group-docs
-	PYTEST_XDIST_AUTO_NUM_WORKERS=$(CORES) $(BIN)/python $(PYTEST) --browser tests/browser $(ARGS)
+	PYTEST_XDIST_AUTO_NUM_WORKERS=$(CORES) $(BIN)/python $(PYTEST) --browser --postgres tests/browser $(ARGS)
 
 test-postgres: $(DEV)
-	$(BIN)/python $(PYTEST) --postgres -m postgres tests/integration/django $(ARGS)
+	$(BIN)/python $(PYTEST) --postgres -m postgres tests/integration/django tests/docs/test_saas_example.py $(ARGS)
 
 test-databases: $(DEV)
 	$(BIN)/python $(PYTEST) --postgres --mariadb --extended -m "postgres or mariadb or extended" tests/integration/features/transactions $(ARGS)

@@ -59,7 +59,7 @@ nav:
           - how-to/results.md
           - how-to/schedules.md
           - how-to/testing.md
-          - how-to/choosing.md
+          - how-to/recipes.md
           - how-to/best-practices.md
       - Go further:
           - how-to/lanes.md
