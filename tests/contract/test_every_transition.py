@@ -52,7 +52,7 @@ TOLERATES_CORRUPT_ROWS = (
     *("complete_many", "complete_recorded", "complete_reported", "extend_many", "mark_started", "mark_stopping"),
     *("purge", "drain", "gdrain", "remove", "repair", "obliterate", "drop_records", "list_failures", "drop_failures"),
     *("get_attempt_info", "has_dependents", "watch_many", "fire_schedule", "fire_repeats", "pump", "deliver"),
-    *("advance_gates", "sweep_gates", "sweep_workflows"),
+    *("advance_gates", "sweep_gates", "resume_gate", "sweep_workflows"),
 )
 """Transitions that handle a corrupt row instead of replying WRONGTYPE."""
 

@@ -96,6 +96,7 @@ def is_time_scored(key: bytes) -> bool:
                 b"}:repeat",
                 b"}:throttled",
                 b"}:gates",
+                b"}:gate_pauses",
                 b"}:gpauses",
                 b"}:unique",
                 b"}:expiries",

@@ -5,6 +5,7 @@ remove one.
 """
 
 import contextlib
+import inspect
 import json
 import logging
 import sys
@@ -17,7 +18,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from echomq import BatchItem, Context, EchoMQ, EchoMQError, Fail, Limit, Retry, Unique, Worker
+from echomq import BatchItem, Context, EchoMQ, EchoMQError, Fail, Limit, RateLimited, Retry, Unique, Worker
 from echomq.contrib.sqlalchemy import install, outbox_table
 from echomq.workflows import NodeFailure, chain, group
 
@@ -25,7 +26,7 @@ WAIT_S = 2
 _TIMEOUT_S = 60
 _KEYS = ["11" * 32, "hash:" + "22" * 32]
 _STARTED = {"retrying", "dead", "slept", "asked", "asked in outbox", "parent", "row 1", "page 1", "event 1", "call 1"}
-_STARTED |= {"waiting order", "rejected order"}
+_STARTED |= {"waiting order", "rejected order", "refused 1"}
 
 
 class Application:
@@ -48,6 +49,7 @@ class Application:
         self._define_nodes_and_batches()
         self._define_durable_jobs()
         self._define_order()
+        self._define_paused_key()
 
     @property
     def notes(self) -> list[str]:
@@ -172,6 +174,16 @@ class Application:
             ctx.sleep("pause", WAIT_S)
             ctx.emit("after")
 
+    def _define_paused_key(self) -> None:
+        note, can_pause_key = self.note, "scope" in inspect.signature(RateLimited).parameters
+
+        @self._task(limit=Limit(concurrency=1, key="endpoint"))
+        def webhook(ctx: Context, endpoint: str, number: int) -> str:
+            if number == 1 and ctx.attempt == 1:
+                note("refused 1")
+                raise RateLimited(WAIT_S, scope="key") if can_pause_key else Retry(delay=WAIT_S)
+            return note(f"delivered {number}")
+
     def _define_order(self) -> None:
         note = self.note
 
@@ -206,6 +218,7 @@ class Application:
         for number in (1, 2, 3):
             self.enqueue(f"limited {number}", f"call {number}", "limited", number)
             self.enqueue(f"ordered {number}", number, "ordered", "acme", number)
+            self.enqueue(f"webhook {number}", f"delivered {number}", "webhook", "hook", number)
         self.enqueue("sleep", "slept", "sleeper")
         self.enqueue("signal", "yes", "approval", "asked")
         self.enqueue("outbox signal", "sure", "approval", "asked in outbox")

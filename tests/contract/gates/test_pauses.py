@@ -12,6 +12,7 @@ from echomq.protocol.clock.calls import rewind_times
 from echomq.protocol.gates.calls import (
     advance_gates,
     block_and_pause,
+    count_blocked,
     get_blocker,
     get_gate_pauses,
     pause_gate,
@@ -225,6 +226,15 @@ def test_job_in_a_paused_lane_does_not_hold_up_the_probe(case: Case) -> None:
     worker.start()
     worker.run(gpause(case.keys, RED))
     assert worker.resume() == [J2]
+
+
+def test_wait_of_a_lane_includes_the_pause(case: Case) -> None:
+    worker = paused_by_first_job(case)
+    worker.enqueue(J5, lane=RED)
+    worker.start()
+    assert worker.run(count_blocked(case.keys, RED)).wait_ms == 1  # In test hours.
+    worker.run(pause_gate(case.keys, GATE, duration_ms=None))
+    assert case.body.reply(count_blocked(case.keys, RED)) == [1, J5.encode(), b"", 0]
 
 
 def test_cancelled_job_pauses_the_gate_but_does_not_wait_there(case: Case) -> None:

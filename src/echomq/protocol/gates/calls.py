@@ -173,8 +173,9 @@ def block_and_pause(
     """
     optional = () if alone_ms is None else (check_number("alone_ms", alone_ms, maximum=MAX_PAUSE_MS),)
     args = (job_id, check_token(token), _check_pause(duration_ms), *optional)
-    decode = status_decoder(job_id, {b"delayed": Delayed, b"gone": Gone, b"stale": Stale})
-    return BLOCK_AND_PAUSE.for_job(keys, job_id, args, decode)
+    return BLOCK_AND_PAUSE.for_job(
+        keys, job_id, args, status_decoder(job_id, {b"delayed": Delayed, b"gone": Gone, b"stale": Stale})
+    )
 
 
 def _check_pause(duration_ms: int) -> int:

@@ -17,7 +17,8 @@
 -- The count is exact, because `gate_lanes` scores each blocked job by a hash of its lane. The other values are
 -- estimated from the gates and costs of up to 10 evenly spaced jobs. `wait_ms` is the time until the quotas have had
 -- room for the lane's last job, assuming that the lanes at a gate take equal turns. `wait_ms` is empty if a gate waits
--- for an operator: the gate is paused, or it runs jobs in order and its first job is dead.
+-- for an operator: the gate is paused without an end, or it runs jobs in order and its first job is dead. A timed
+-- [pause](gates.md#pauses) counts as an exhausted quota.
 --@use band_of
 --@use format_int
 --@use lane_score
@@ -25,6 +26,7 @@
 --@use now_ms
 --@use parse_counter
 --@use read_fields
+--@use read_gate_pause
 --@use split_rule
 --@use wait_gate
 --@use read_key
@@ -73,9 +75,13 @@ local wait_ms, is_exhausted = 0, false
 for name, sample in pairs(samples) do
   local _, rates, mode = split_rule(read_key('HGET', base_key .. 'gate_rules', string.match(name, '^[^:]*:?')))
   local head = mode == 'block' and read_key('ZRANGE', base_key .. 'gate:line:' .. name, 0, 0)[1]
-  if mode == 'paused' or (head and read_fields(base_key .. 'job:' .. head, 'state').state == 'dead') then
+  local is_head_dead = head and read_fields(base_key .. 'job:' .. head, 'state').state == 'dead'
+  local pause = read_gate_pause(base_key, name)
+  local pause_ms = pause and pause.ends_at - now or 0
+  if mode == 'paused' or is_head_dead or pause_ms == math.huge then
     return { count, first, '', 0 }
   end
+  wait_ms, is_exhausted = math.max(wait_ms, pause_ms), is_exhausted or pause_ms > 0
   local quotas, turns = load_quotas(base_key, name, rates or '', now), count_turns(name)
   for _, window in ipairs(quotas.windows) do
     local each = window.log.is_cost and math.min(sample.cost / sample.jobs, window.count) or 1
