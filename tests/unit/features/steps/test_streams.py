@@ -193,7 +193,7 @@ def test_only_a_key_lets_the_rest_of_a_finished_item_change(jobs: MemoryApp, key
 
 
 def test_async_stream_is_identified_before_the_body_changes_it_and_stores_no_item(jobs: MemoryApp) -> None:
-    seen = []
+    seen: list[str] = []
 
     async def read() -> AsyncIterator[dict[str, str]]:
         for name in ("ann@example.com", "bob@example.com", "cy@example.com"):
