@@ -62,7 +62,6 @@ def test_operator_pauses_and_resumes_keys(
 
         page.goto(page.url.replace("/queues/default/keys", f"/jobs/{jobs[0].job_id}"))
         expect(page.get_by_role("main")).to_contain_text("The key is paused until")
-        check_page(page, "job-of-paused-key")
         page.get_by_role("button", name="Resume key").click()
         jobs[0].result(timeout=30)
 

@@ -1,4 +1,4 @@
-"""What the `echomq queue` commands do with the keys of limits."""
+"""What `echomq task list` and the `echomq queue` commands do with the keys of limits."""
 
 import shlex
 
@@ -41,7 +41,7 @@ def resume(app: EchoMQ, queue: str, task: str | None, key: list[str], lane: str 
 def resume_by_id(app: EchoMQ, queue: str, key_id: str, *, json: bool) -> None:
     """Resume a key."""
     if not app.jobs(queue).resume_key_by_id(key_id):
-        notice(f"the key was not paused in queue {queue}; see `echomq queue keys {queue}`")
+        notice(f"the key was not paused in queue {queue}; see `echomq task list {queue} --paused-keys`")
     print_record({"queue": queue, "key_id": key_id, "paused": False}, json=json)
 
 

@@ -26,7 +26,6 @@ from echomq.cli.options import (
     JsonOption,
     NamespaceOption,
     QueueArgument,
-    RevealOption,
     UrlOption,
     YesOption,
 )
@@ -188,32 +187,9 @@ def show_counts(
         warn_if_queue_unknown(app, queue)
 
 
-@command(group, "keys", examples=["echomq queue keys webhooks", "echomq queue keys webhooks --limit 1000 --json"])
-def list_keys(
-    queue: QueueArgument,
-    *,
-    limit: Annotated[int, typer.Option(min=1, max=1000, help="Maximum number of keys to show.")] = 50,
-    cursor: Annotated[str | None, typer.Option(metavar="TEXT", help="Continue after the previous page.")] = None,
-    reveal: RevealOption = False,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """List the paused keys of limits. The key whose pause ends first comes first.
-
-    The server only stores a hash of each key, so the key itself is only shown if a job waits for it.
-    """
-    with open_app(url, namespace, only_reads=True) as app:
-        key_commands.print_page(app, queue, limit, cursor, reveal=reveal, json=json)
-
-
 @command(
     group,
-    examples=[
-        "echomq queue pause mail",
-        "echomq queue pause mail --lane acme --for 10m",
-        "echomq queue pause webhooks --task shop.deliver --key 42",
-    ],
+    examples=["echomq queue pause mail --lane acme --for 10m", "echomq queue pause hooks --task deliver --key 42"],
 )
 def pause(
     queue: QueueArgument,
@@ -258,7 +234,9 @@ def resume(
     lane: _LaneOption = None,
     task: _TaskOption = None,
     key: _KeyOption = None,
-    key_id: Annotated[str | None, typer.Option(metavar="ID", help="Only this key from `echomq queue keys`.")] = None,
+    key_id: Annotated[
+        str | None, typer.Option(metavar="ID", help="Only this key from `echomq task list --paused-keys`.")
+    ] = None,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,

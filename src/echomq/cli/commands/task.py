@@ -10,11 +10,13 @@ import typer
 
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
+from echomq.cli.commands import key as key_commands
 from echomq.cli.limits import format_limit_value
 from echomq.cli.lookup import open_app, suggestion, warn_if_queue_unknown
-from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
+from echomq.cli.options import JsonOption, NamespaceOption, RevealOption, UrlOption
 from echomq.cli.output import Record, format_seconds, format_table, notice, print_lines, print_record, print_table
 from echomq.engine.tasks.options.naming import check_task_name
+from echomq.errors import ValidationError
 from echomq.features.admin.workers.activity import TaskStats
 from echomq.features.limits.options import check_task_limits
 from echomq.features.limits.reports import TaskLimitInfo
@@ -22,10 +24,16 @@ from echomq.features.limits.reports import TaskLimitInfo
 group = command_group("task", "Inspect tasks. To pause or limit one, pass --task to a queue command.")
 
 
-@command(group, "list", examples=["echomq task list", "echomq task list mail --json"])
+@command(group, "list", examples=["echomq task list", "echomq task list webhooks --paused-keys --json"])
 def list_tasks(
     queue: Annotated[str | None, typer.Argument(metavar="[QUEUE]", help="By default, all queues.")] = None,
     *,
+    paused_keys: Annotated[
+        bool, typer.Option("--paused-keys", help="List the queue's paused keys instead, by the end of their pause.")
+    ] = False,
+    limit: Annotated[int, typer.Option(min=1, max=1000, help="Maximum number of paused keys to show.")] = 50,
+    cursor: Annotated[str | None, typer.Option(metavar="TEXT", help="Continue after a page of paused keys.")] = None,
+    reveal: RevealOption = False,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
@@ -35,7 +43,12 @@ def list_tasks(
     The task that has used the most CPU time comes first. The CPU time of async tasks is not measured. The limits are
     those that an operator has set, and each `Limit` that workers have used.
     """
+    if paused_keys and queue is None:
+        raise ValidationError("--paused-keys requires QUEUE")
     with open_app(url, namespace, only_reads=True) as app:
+        if paused_keys and queue is not None:
+            key_commands.print_page(app, queue, limit, cursor, reveal=reveal, json=json)
+            return
         queues = app.inspector().queues() if queue is None else [queue]
         rows = [_row(name, info, json=json) for name in queues for info in app.jobs(name).get_task_limits()]
         stats = sorted(app.inspector().task_stats(queue), key=lambda each: each.cpu_time or 0, reverse=True)

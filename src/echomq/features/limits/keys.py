@@ -197,7 +197,8 @@ def _find_field(hint: Any, name: str) -> Any:
 
 
 def _name_type(cls: type) -> str:
-    return cls.__name__.lower()
+    name = cls.__name__.lower()
+    return "str" if name == "emailstr" else name  # The values of Pydantic's `EmailStr` are plain strings.
 
 
 def _parse_part(path: str, types: Sequence[str], value: object) -> object:

@@ -1,5 +1,6 @@
 """List, pause and resume the keys of limits, over all shards of a queue. The jobs client documents the methods."""
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -74,7 +75,7 @@ class AsyncKeyPauses:
         return PausedKeyPage(
             sum(page.total for page in pages),
             [_describe(paused, values.get(paused.limiter)) for _, paused in found],
-            last and f"{last.pause.until_ms or ''}/{last.limiter}",
+            None if last is None else f"{last.pause.until_ms or ''}/{last.limiter}",
         )
 
     async def find_schemas(self, tasks: Collection[str]) -> dict[str, KeySchema]:
@@ -138,6 +139,6 @@ def _order(paused: PausedLimiter) -> tuple[bool, int, str]:
 
 def _parse_cursor(cursor: str) -> tuple[int | None, str]:
     until, _, limiter = str(cursor).partition("/")
-    if not limiter or not (until == "" or (until.isdecimal() and len(until) < 16)):
+    if not limiter or not re.fullmatch("[0-9]{0,15}", until):
         raise InvalidOptionError("cursor", cursor, "None or the cursor of the previous page")
     return int(until) if until else None, limiter

@@ -1,6 +1,7 @@
 # Generated from pauses_aio.py by tools/generate_sync.py. Do not edit.
 """List, pause and resume the keys of limits, over all shards of a queue. The jobs client documents the methods."""
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -75,7 +76,7 @@ class SyncKeyPauses:
         return PausedKeyPage(
             sum(page.total for page in pages),
             [_describe(paused, values.get(paused.limiter)) for _, paused in found],
-            last and f"{last.pause.until_ms or ''}/{last.limiter}",
+            None if last is None else f"{last.pause.until_ms or ''}/{last.limiter}",
         )
 
     def find_schemas(self, tasks: Collection[str]) -> dict[str, KeySchema]:
@@ -139,6 +140,6 @@ def _order(paused: PausedLimiter) -> tuple[bool, int, str]:
 
 def _parse_cursor(cursor: str) -> tuple[int | None, str]:
     until, _, limiter = str(cursor).partition("/")
-    if not limiter or not (until == "" or (until.isdecimal() and len(until) < 16)):
+    if not limiter or not re.fullmatch("[0-9]{0,15}", until):
         raise InvalidOptionError("cursor", cursor, "None or the cursor of the previous page")
     return int(until) if until else None, limiter

@@ -193,7 +193,7 @@ class Webhooks:
             return code in {reason.code for reason in (await job.astatus()).reasons}
 
         await eventually(has_reason)
-        reasons = (self.cli(f"job why {job.job_id} --json")).data["reasons"]
+        reasons: list[dict[str, str]] = self.cli(f"job why {job.job_id} --json").data["reasons"]
         return next(reason for reason in reasons if reason["code"] == code)
 
 
@@ -218,9 +218,9 @@ async def test_why_names_the_pause_the_command_that_ends_it_and_the_first_job(se
         second = await webhooks.deliver.aenqueue(42)
         reason = await webhooks.wait_for_reason(second, "key_paused")
         assert str(first.job_id) in reason["message"]
-        (listed,) = (webhooks.cli("queue keys {queue} --json")).data["keys"]
+        (listed,) = webhooks.cli("task list {queue} --paused-keys --json").data["keys"]
         assert (listed["key"], listed["paused_by"], listed["blocked"]) == ({"endpoint_id": 42}, str(first.job_id), 2)
-        assert "endpoint_id=42" in (webhooks.cli("queue keys {queue}")).words[1]
+        assert "endpoint_id=42" in webhooks.cli("task list {queue} --paused-keys").words[1]
 
         webhooks.is_healthy = True
         webhooks.cli(shlex.join(shlex.split(reason["hint"].split("`")[1])[1:]))
@@ -244,11 +244,11 @@ async def test_command_learns_the_type_and_the_encryption_from_the_workers(serve
         ):
             webhooks.cli(f"queue {wrong}", code=2, ECHOMQ_ENCRYPTION_KEYS=KEYS)
 
-        paused = (webhooks.cli("queue pause {key} 42 --for 1h --json", ECHOMQ_ENCRYPTION_KEYS=KEYS)).data
+        paused = webhooks.cli("queue pause {key} 42 --for 1h --json", ECHOMQ_ENCRYPTION_KEYS=KEYS).data
         assert (paused["key"], paused["paused_by"]) == ({"endpoint_id": 42}, "operator")
         job = await webhooks.deliver.aenqueue(42)
         await webhooks.wait_for_reason(job, "key_paused")
-        (listed,) = (webhooks.cli("queue keys {queue} --json")).data["keys"]
+        (listed,) = webhooks.cli("task list {queue} --paused-keys --json").data["keys"]
         assert (listed["key"], listed["key_id"], listed["paused_until"]) == (
             None,
             paused["key_id"],

@@ -17,7 +17,7 @@ LISTED = [5, timedelta(minutes=5), 1800]
 def measure_delays(own: Any = None, *, defaults: Any = None, worker: Any = None, step: Any = None) -> list[float]:
     """Run a job that always fails until it is dead, and return the seconds between its calls."""
     times: list[float] = []
-    with memory_app(EchoMQ(task_defaults=defaults or {})) as test:
+    with memory_app(EchoMQ(task_defaults=defaults)) as test:
 
         def fail() -> None:
             times.append(test.clock.unix_ms() / 1000)
@@ -47,7 +47,8 @@ def test_own_limit_cuts_an_inherited_list() -> None:
 
 
 def test_django_merges_a_list_and_a_limit_in_the_same_way() -> None:
-    listed, limit = {"backoff": LISTED}, {"max_attempts": 2}
+    listed: dict[str, Any] = {"backoff": LISTED}
+    limit: dict[str, Any] = {"max_attempts": 2}
     for own, defaults, delays in [(listed, limit, [5, 300, 1800]), (limit, listed, [5])]:
         assert measure_delays(MergedOptions(lambda: None, own, defaults, takes_context=False).for_task) == delays
 

@@ -29,7 +29,7 @@ class Reports:
         self.errors: list[BaseException] = []
 
         def report(ctx: Context) -> None:
-            self.seen.append(ctx.scheduled_at and ctx.scheduled_at.isoformat())
+            self.seen.append(ctx.scheduled_at.isoformat() if ctx.scheduled_at else None)
             if self.errors:
                 raise self.errors.pop(0)
 
