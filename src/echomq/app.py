@@ -943,7 +943,8 @@ class EchoMQ:
 
         The handle's first request searches the application's namespace. The handle opens any job, so check first that
         the user may see this one. A malformed id counts as an unknown id: the state is `absent`, and `result` raises
-        `ResultNotFoundError`. A job that was moved to another queue within the last day leads to its copy.
+        `ResultNotFoundError`. The search follows a job that was moved to another queue within the last day.
+        If the job is moved after the search, the handle raises as `JobHandle` describes.
 
         The result has the task's return type. `result` raises `DecodeError` if this process has not registered the
         task, or if the task of a completed job is no longer known, as with `history=False`.

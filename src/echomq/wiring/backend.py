@@ -16,7 +16,7 @@ import math
 from collections.abc import AsyncGenerator, Generator
 from contextlib import aclosing, suppress
 from functools import cached_property, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from echomq._utils.blocking import blocking_client
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -49,12 +49,6 @@ from echomq.features.events.job_stream import astream_events, stream_events
 from echomq.features.events.subscription import AsyncSubscription, Subscription
 from echomq.features.history.lookup_aio import AsyncHistory
 from echomq.features.history.lookup_sync import History
-from echomq.features.lookup.backend import LookupBackend
-from echomq.features.lookup.finder_aio import AsyncFinder
-from echomq.features.lookup.finder_sync import SyncFinder
-from echomq.features.lookup.handle import UNKNOWN_TASK
-from echomq.features.lookup.requests_aio import AsyncLookupRequests
-from echomq.features.lookup.requests_sync import SyncLookupRequests
 from echomq.features.output.reader import afollow_output, follow_output
 from echomq.features.queue_clients.consumer_aio import AsyncConsumerClient
 from echomq.features.queue_clients.consumer_sync import ConsumerClient
@@ -81,6 +75,9 @@ from echomq.wiring.clients_aio import AsyncClients
 from echomq.wiring.clients_sync import SyncClients
 from echomq.wiring.enqueue import EnqueueBackend
 from echomq.wiring.enqueue_aio import AsyncEnqueueClients
+
+if TYPE_CHECKING:
+    from echomq.features.lookup.backend import LookupBackend
 
 
 class ClientBackend:
@@ -223,16 +220,18 @@ class ClientBackend:
         return await self.aio.read_outcome(handle, outcome)
 
     @cached_property
-    def lookup(self) -> LookupBackend:
-        """The backend of the handles that know only an id."""
+    def lookup(self) -> "LookupBackend":
+        """The backend of the handles that know only an id. Imported on first use, because few workers need it."""
+        from echomq.features.lookup import backend, finder_aio, finder_sync, requests_aio, requests_sync  # noqa: PLC0415
+
         sync, aio, registry = self.sync, self.aio, self.settings.registry
-        finder = SyncFinder(sync.runner, sync.directory, self, sync.jobs, lambda: registry.used_queues)
-        afinder = AsyncFinder(aio.runner, aio.directory, self, aio.jobs, lambda: registry.used_queues)
-        return LookupBackend(
-            SyncLookupRequests(finder, self, registry, sync.workflows),
-            AsyncLookupRequests(afinder, self, registry, aio.workflows),
+        finder = finder_sync.SyncFinder(sync.runner, sync.directory, self, sync.jobs, lambda: registry.used_queues)
+        afinder = finder_aio.AsyncFinder(aio.runner, aio.directory, self, aio.jobs, lambda: registry.used_queues)
+        return backend.LookupBackend(
+            requests_sync.SyncLookupRequests(finder, self, registry, sync.workflows),
+            requests_aio.AsyncLookupRequests(afinder, self, registry, aio.workflows),
             self,
-            registry.reference(UNKNOWN_TASK, queue="default", version=1),
+            registry,
         )
 
     def events(self, handle: JobHandle[Any], keepalive_ms: int | None) -> Generator[JobEvent, None, None]:

@@ -37,6 +37,7 @@ _POLL_INTERVAL_S: Final = 0.5
 _REFRESH_INTERVAL_MS: Final = 2_500
 # Further events are dropped, with a warning, until the consumer catches up.
 _MAX_BUFFERED_EVENTS: Final = 10_000
+_RECORDED_ENDINGS: Final = (JobState.COMPLETED, JobState.DEAD, JobState.CANCELLED)
 
 
 class StreamState:
@@ -75,7 +76,8 @@ class StreamState:
     def advance(self, status: JobStatus | None, reports: list[JobProgressed]) -> list[JobEvent]:
         """Return the next events, given the status if it has been read, and the reports that have arrived."""
         if reports:
-            reports, self._polled = reports[1:] if reports[0] == self._polled else reports, None
+            is_repeat, self._polled = reports[0] == self._polled, None
+            reports = reports[1:] if is_repeat else reports
         if reports or status is not None:
             self._refresh.restart()
         last = self._status
@@ -151,18 +153,14 @@ async def astream_events(
             buffer.changed.clear()
             status, outcome = None, finished.result() if finished.done() else None
             with stream.tolerate_outage():
-                if (
-                    (phase := await read_phase(handle)) is None
-                    or phase != last_phase
-                    or stream.needs_refresh
-                    or outcome
-                ):
+                phase = await read_phase(handle)
+                if phase is None or phase != last_phase or stream.needs_refresh or outcome is not None:
                     status, last_phase = await handle.astatus(), phase
-            is_final = status is not None and status.state.is_terminal
-            if outcome is None:
-                # The waiter hears of the end on the connection that delivers the reports, and so after the last report.
-                status = None if is_final else status
-            elif not isinstance(outcome, Gone) and not (status and is_final and status.state is not JobState.ABSENT):
+            state = None if status is None else status.state
+            if outcome is None and state is not None and state.is_terminal:
+                # Wait for the outcome, which arrives on the same connection as the reports, after the last report.
+                status = None
+            elif outcome is not None and not isinstance(outcome, Gone) and state not in _RECORDED_ENDINGS:
                 # The job has left no record, or has been retried since. After `Gone`, it may instead have been moved
                 # or still be in the transactional outbox, which only the status shows.
                 status = _final_status(decrypt_verdict(handle.definition.get_keyring(), outcome))

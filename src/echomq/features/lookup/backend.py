@@ -6,13 +6,13 @@ from typing import Any, Final
 
 from echomq._utils.validation import check_type
 from echomq.engine.tasks.chunk import Chunk
-from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobChanged, JobEvent, JobStatus
-from echomq.features.lookup.handle import LookupHandle
+from echomq.features.lookup.handle import UNKNOWN_TASK, LookupHandle
 from echomq.features.lookup.requests_aio import AsyncLookupRequests, TargetBackend
 from echomq.features.lookup.requests_sync import SyncLookupRequests
+from echomq.features.task_api.registry import MutableTaskRegistry
 from echomq.protocol.ids import JobId
 from echomq.serialization.tags import TypeRegistry
 
@@ -26,16 +26,16 @@ class LookupBackend:
         sync: Answers the synchronous requests.
         aio: Answers the asynchronous requests.
         targets: Serves the handles that a lookup finds.
-        unknown_task: Stands in for the definition of a job's task.
+        registry: The application's tasks.
     """
 
     def __init__(
-        self, sync: SyncLookupRequests, aio: AsyncLookupRequests, targets: TargetBackend, unknown_task: TaskDefinition
+        self, sync: SyncLookupRequests, aio: AsyncLookupRequests, targets: TargetBackend, registry: MutableTaskRegistry
     ) -> None:
         self.sync = sync
         self.aio = aio
         self._targets = targets
-        self._unknown_task = unknown_task
+        self._unknown_task = registry.reference(UNKNOWN_TASK, queue="default", version=1)
 
     def handle(self, job_id: str) -> LookupHandle:
         """Return a handle for any text. A malformed id is escaped and cut, because errors quote it."""
