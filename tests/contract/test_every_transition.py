@@ -35,6 +35,8 @@ TOLERATED = (
     ("due_schedules list_schedules confirm_schedules fire_repeats", "schedules:* repeat:*"),
     # No limit depends on these indexes and records, and a check would add a command to each job.
     ("*", "tags* expiries history* receipts:* resent:* cancelled:* dead:cancelled gate_lanes gate:share:* fresh_next"),
+    # Without this key, a lane that cannot start a job merely keeps its turns at the gate.
+    ("*", "gate:standby:*"),
     # A statistic must not keep a job from ending.
     ("complete_many complete_recorded complete_reported reap greap_group", "metrics:*"),
     # These only learn that they need the key after their first write.

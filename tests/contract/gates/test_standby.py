@@ -135,3 +135,16 @@ def test_backlog_behind_a_rate_is_blocked_without_claims(
     worker.run(block(case.keys, J2, worker.tokens[J2], GATE))
     assert [worker.state(job_id) for job_id in (J3, J4, J5)] == [expected, PENDING, expected]
     assert len(worker.claim()) == 1
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_overtaken_job_keeps_its_reservation_unless_its_lane_is_held(case: Case, *, is_paused: bool) -> None:
+    keys, worker = case.keys, Consumer(case, LimiterRule(quotas=(Quota(10, 5 * HOUR, is_cost=True),)))
+    seed = case.seed().scheduled(J1, due=-1, attempts=1, group=RED.encode(), cost=b"10", overtaken=b"1")
+    seed.fields(keys.job(J1), wait=b"1 unblocked " + GATE.encode()).member(keys.gate("holders", GATE), J1, 1)
+    case.given(seed)
+    if is_paused:
+        worker.run(gpause(keys, RED))
+    worker.costs = {J2: 4}
+    worker.enqueue(J2)
+    assert worker.start() == ([J2] if is_paused else [])

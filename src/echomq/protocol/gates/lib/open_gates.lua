@@ -28,7 +28,6 @@
 --@use read_key
 --@use try_load_lane
 --@use begin_standby
---@use wait_gate
 local IDLE_CHECK_MS = 300000 -- A gate is *idle* if no job runs there or is due soon.
 local SOON_MS = 60000
 local MAX_QUOTA_RESERVATIONS = 50 -- Each call reads their costs. More jobs follow as these are admitted.
@@ -61,6 +60,10 @@ local function open_gates(base, gates, ended, now)
     due_at = math.min(due_at, start_at)
   end
 
+  local function read_job(id)
+    return read_fields(base .. 'job:' .. id, 'attempts', 'state', 'wait', 'group', 'unstarted_claims')
+  end
+
   local function release(id, group, lane)
     call('ZREM', schedule_key, id)
     call('HSET', base .. 'job:' .. id, 'ready_at', now)
@@ -87,12 +90,13 @@ local function open_gates(base, gates, ended, now)
       if kept == MAX_KEPT_RESERVATIONS or budget == 0 then
         return
       end
-      local job = gate.expiries[id] and read_fields(base .. 'job:' .. id, 'state', 'wait', 'group', 'unstarted_claims')
+      local job = gate.expiries[id] and read_job(id)
       local lane = job and job.group and try_load_lane(base, job.group)
       if lane and is_held_by_lane(gate, job, lane, gate.expiries[id] - RESERVATION_MS) then
         forget_holder(gate, id)
         call('ZREM', gate.holders, id)
-        if wait_gate(job) == gate.name then -- Otherwise the job waits for its other gate.
+        local reason, blocker = read_wait(job)
+        if reason == 'unblocked' and blocker == gate.name then -- The job may wait at its other gate instead.
           if job.state == 'scheduled' then
             release(id, job.group, lane)
           end
@@ -106,10 +110,10 @@ local function open_gates(base, gates, ended, now)
   end
 
   -- Make a blocked job ready, or schedule it if `start_at` is in the future. A job that no longer waits here is
-  -- skipped. Returns whether the job has got a reservation.
+  -- skipped. Returns whether the job has been given a reservation.
   local function unblock(gate, id, start_at)
     local job_key = base .. 'job:' .. id
-    local job = read_fields(job_key, 'attempts', 'wait', 'group', 'unstarted_claims')
+    local job = read_job(id)
     local reason, blocker = read_wait(job)
     if not (reason == 'blocked' and blocker == gate.name and is_blocked(base, id)) then
       return false
