@@ -34,8 +34,13 @@ from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import ActiveJob
 from echomq.errors import DurabilityError, EchoMQError, ServerError, WorkflowFailedError
 from echomq.features.steps.exceptions import FailedCalls
-from echomq.features.steps.items_aio import read_items
-from echomq.features.steps.iteration import Iteration, check_iterable, create_iteration, has_finished_items
+from echomq.features.steps.iteration import (
+    PagedIteration,
+    StreamIteration,
+    check_iterable,
+    create_iteration,
+    has_finished_items,
+)
 from echomq.features.steps.replay import JournalReply, Replay, may_finish_steps
 from echomq.features.steps.undo import StepCall
 from echomq.features.workflows.submission_aio import AsyncChildWorkflows
@@ -67,6 +72,8 @@ _MIN_POLL_S: Final = 0.002
 _MAX_POLL_S: Final = 0.1
 _KEPT_STEP_POLL_S: Final = 0.02
 _PROGRESS_INTERVAL_S: Final = 0.5
+_SKIP_SLICE_S: Final = 0.002
+"""How long a loop skips finished items before it lets the event loop run, and looks for a request to stop."""
 _FULL_SERVER_WAIT_MS: Final = 5_000
 _RECHECK_MS: Final = 2_000
 """How often a parked branch looks for its signal or workflow while other branches keep the job running."""
@@ -145,6 +152,16 @@ async def _call_function(job: ActiveJob, step: RunningStep, function: Callable[[
     if step.has_seen_stop and (result is None or job.stop_event is not Event.CANCEL):
         raise asyncio.CancelledError
     return result
+
+
+async def _read_pages(iteration: PagedIteration) -> AsyncIterator[tuple[Any, NewRecord]]:
+    """Yield the unfinished items of a sequence or a QuerySet, each with the record that finishes it."""
+    if (remaining := iteration.query_to_count()) is not None:
+        iteration.set_remaining(await remaining.acount())
+    while (query := iteration.next_query()) is not None:
+        rows = query if isinstance(query, Sequence) else [row async for row in query]
+        for selected in iteration.select(rows):
+            yield selected
 
 
 class AsyncStepRunner:
@@ -336,7 +353,10 @@ class AsyncStepRunner:
         reported_at = saved_at
         unsaved_owners: list[str] = []
         with replay.run_loop(name):
-            async for item, finished in read_items(iteration, replay, self._is_asked_to_stop):
+            unfinished = (
+                self._read_stream(iteration) if isinstance(iteration, StreamIteration) else _read_pages(iteration)
+            )
+            async for item, finished in unfinished:
                 replay.check_stop()
                 # During a shutdown, hand the rest of the loop to another worker. Each attempt runs at least one item,
                 # so that the job makes progress.
@@ -365,7 +385,7 @@ class AsyncStepRunner:
             for record in iteration.finish():
                 await self._save_items(record, unsaved_owners)
 
-    async def _resume(self, loop: Loop) -> Iteration | None:
+    async def _resume(self, loop: Loop) -> PagedIteration | StreamIteration | None:
         """Return a loop's iteration at its stored position, or None if an earlier attempt has finished the loop."""
         check_iterable(loop)
         async with self._enter(loop.name, RecordKind.CURSOR):
@@ -381,6 +401,20 @@ class AsyncStepRunner:
             elif stored is None or stored.value != iteration.start().value:
                 await self._save(iteration.start())
             return iteration
+
+    async def _read_stream(self, iteration: StreamIteration) -> AsyncIterator[tuple[Any, NewRecord]]:
+        """Like `_read_pages`, for any other iterable, whose finished items have to be read again."""
+        pause_at = 0.0
+        async for item in AsyncWaits.iterate(iteration.items):
+            if (finished := iteration.advance(item)) is not None:
+                yield item, finished
+            elif SYSTEM_CLOCK.monotonic() >= pause_at:
+                await AsyncWaits.sleep(0)
+                self._replay.check_stop()
+                if self._is_asked_to_stop():
+                    raise self._replay.interrupt(Snooze(0))
+                pause_at = SYSTEM_CLOCK.monotonic() + _SKIP_SLICE_S
+        iteration.check_end()
 
     async def _report(self, loop: Loop, fraction: float) -> None:
         """Report a loop's progress, unless an enclosing or concurrent loop has begun before it."""

@@ -274,7 +274,7 @@ class _ByKey(PagedIteration):
         return f"{self._name}\t{offset // _RECORD_BYTES}"
 
 
-def create_iteration(loop: Loop, cursor: Record | None, replay: Replay) -> Iteration:
+def create_iteration(loop: Loop, cursor: Record | None, replay: Replay) -> PagedIteration | StreamIteration:
     """Return the iteration over items that have passed `check_iterable`. `cursor` is that of an earlier attempt."""
     name, items, key, total = loop.name, loop.items, loop.key, loop.total
     if _is_queryset(items):
