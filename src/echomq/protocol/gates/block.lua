@@ -72,6 +72,9 @@ local wakes_worker = is_due or has_rate
 if wakes_worker then
   load_wake_length(base_key) -- type check
 end
+if has_rate and not lane then
+  read_key('ZCARD', base_key .. 'pending') -- type check
+end
 
 end_lease(active_key, base_key, id, job.group, lane)
 if lane then

@@ -6,14 +6,13 @@
 --@use block_job
 --@use read_fields
 --@use remove_from_ready
---@use try_read
 --@use wait_gate
 local MAX_FOLLOWERS = 100
 local MAX_GAP = 10 -- The search ends after this many other jobs in a row.
 
 local function block_followers(base, gate, lane, is_ordered)
   local gap = 0
-  for _, id in ipairs(try_read('ZRANGE', lane and lane.key or base .. 'pending', 0, MAX_FOLLOWERS - 1) or {}) do
+  for _, id in ipairs(redis.call('ZRANGE', lane and lane.key or base .. 'pending', 0, MAX_FOLLOWERS - 1)) do
     local job = read_fields(base .. 'job:' .. id, 'attempts', 'gate', 'group', 'priority', 'ordered', 'wait')
     local is_newcomer = job.attempts == '0' and not wait_gate(job)
     if is_newcomer and job.gate == gate and (job.ordered or not is_ordered) then

@@ -75,11 +75,16 @@ local function sum_reserved_costs(base, gate)
   return total, overtaken
 end
 
--- The reservation of an overtaken job lasts until the job is claimed. Otherwise cheap jobs could starve a costly job
--- whose lane is slow to get its turn.
-local function is_overtaken_and_unclaimed(base, id)
-  local job = read_fields(base .. 'job:' .. id, 'overtaken', 'attempts', 'wait', 'state')
-  return job.overtaken and job.state ~= 'dead' and read_wait(job) == 'unblocked'
+-- The reservation of an overtaken job lasts until the job is claimed, unless its lane is paused. Otherwise cheap jobs
+-- could starve a costly job whose lane is slow to get its turn.
+local function is_overtaken_and_unclaimed(base, id, now)
+  local job = read_fields(base .. 'job:' .. id, 'overtaken', 'attempts', 'wait', 'state', 'group')
+  local is_lane_paused = job.group
+    and (
+      read_key('SISMEMBER', base .. 'paused', job.group) == 1
+      or tonumber(read_key('ZSCORE', base .. 'gpauses', job.group) or 0) > now
+    )
+  return job.overtaken and job.state ~= 'dead' and read_wait(job) == 'unblocked' and not is_lane_paused
 end
 
 local function load_gate(base, name, now, rule)
@@ -126,7 +131,7 @@ local function load_gate(base, name, now, rule)
     if
       is_active
       or expiry > now
-      or (expiry > 0 and (is_blocked(base, id) or (gate.quotas and is_overtaken_and_unclaimed(base, id))))
+      or (expiry > 0 and (is_blocked(base, id) or (gate.quotas and is_overtaken_and_unclaimed(base, id, now))))
     then
       local kind = expiry == 0 and 'running' or 'reserved'
       gate[kind], gate.expiries[id] = gate[kind] + 1, expiry
