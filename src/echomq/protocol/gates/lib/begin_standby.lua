@@ -8,9 +8,14 @@
 --@use format_int
 --@use parse_counter
 --@use read_fields
+--@use read_wait
 --@use try_read
 local REFUSALS_PER_WAIT = 10
 local STANDBY_CHECKS = 5
+
+local function is_distant(start_at, now)
+  return start_at > now + RESERVATION_MS
+end
 
 -- Return whether a gate should reserve a start at `start_at` for `job`, which has fields of its row. `ahead` counts the
 -- gate's other reservations that wait for the same lane.
@@ -25,7 +30,7 @@ local function can_lane_start(lane, job, ahead, start_at, now)
   local refusals = parse_counter(job.unstarted_claims or '0') or 0
   if refusals > 0 and refusals % REFUSALS_PER_WAIT == 0 then
     return opens_at <= start_at + RESERVATION_MS
-  elseif start_at > now + RESERVATION_MS then -- The lane's running jobs may well have ended by then.
+  elseif is_distant(start_at, now) then -- The lane's running jobs may well have ended by then.
     return opens_at <= start_at
   end
   local has_slot = not limit or lane.in_flight + ahead < limit
@@ -60,8 +65,9 @@ local function check_standbys(base, gate, now)
     % math.ceil(count / STANDBY_CHECKS)
     * STANDBY_CHECKS
   for _, id in ipairs(redis.call('ZRANGE', gate.standby, first, first + STANDBY_CHECKS - 1)) do
-    local state = read_fields(base .. 'job:' .. id, 'state').state
-    if state ~= 'pending' and state ~= 'active' then
+    local job = read_fields(base .. 'job:' .. id, 'state', 'attempts', 'wait')
+    local is_scheduled = job.state == 'scheduled' and read_wait(job) == 'unblocked'
+    if not (is_scheduled or job.state == 'pending' or job.state == 'active') then
       end_standby(base, gate.name, id)
     end
   end

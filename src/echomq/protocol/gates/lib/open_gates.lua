@@ -92,12 +92,13 @@ local function open_gates(base, gates, ended, now)
       end
       local job = gate.expiries[id] and read_job(id)
       local lane = job and job.group and try_load_lane(base, job.group)
-      if lane and is_held_by_lane(gate, job, lane, gate.expiries[id] - RESERVATION_MS) then
+      local start_at = lane and gate.expiries[id] - RESERVATION_MS
+      if lane and is_held_by_lane(gate, job, lane, start_at) then
         forget_holder(gate, id)
         call('ZREM', gate.holders, id)
         local reason, blocker = read_wait(job)
         if reason == 'unblocked' and blocker == gate.name then -- The job may wait at its other gate instead.
-          if job.state == 'scheduled' then
+          if job.state == 'scheduled' and is_distant(start_at, now) then
             release(id, job.group, lane)
           end
           begin_standby(gate, id, job.group)
@@ -120,20 +121,21 @@ local function open_gates(base, gates, ended, now)
     end
     local lane = job.group and try_load_lane(base, job.group) or nil
     set_wait(job_key, job.attempts, 'unblocked', gate.name)
-    if is_held_by_lane(gate, job, lane, start_at) then
-      release(id, job.group, lane)
-      begin_standby(gate, id, job.group)
-      return false
-    elseif start_at > now or (job.group and not lane) then -- A corrupt lane's job waits until `promote` can move it.
+    local is_held = is_held_by_lane(gate, job, lane, start_at)
+    -- Only reservations move if the rate is raised, so a job on standby must not be scheduled for a distant start.
+    local is_early = start_at > now and not (is_held and is_distant(start_at, now))
+    if is_early or (job.group and not lane) then -- The job of a corrupt lane waits until `promote` can move it.
       call('HSET', job_key, 'ready_at', now)
       schedule_start(id, start_at)
     else
       release(id, job.group, lane)
     end
-    if not gate.has_no_rule then
+    if is_held then
+      begin_standby(gate, id, job.group)
+    elseif not gate.has_no_rule then
       reserve(gate, id, start_at)
     end
-    return not gate.has_no_rule
+    return gate.expiries[id] ~= nil
   end
 
   -- Return how many more jobs may be unblocked. A gate without a rule always has room for another job.
@@ -259,7 +261,9 @@ local function open_gates(base, gates, ended, now)
   for _, gate in ipairs(gates) do
     local name = gate.name
     call('ZREM', gates_key, name) -- It is allowed at maxmemory, and so is every write after the first.
-    gate.has_standbys = gate.has_waiting and not gate.has_no_rule and check_standbys(base, gate, now)
+    gate.has_standbys = gate.has_waiting
+      and not (gate.has_no_rule or gate.is_ordered)
+      and check_standbys(base, gate, now)
     for _, attempt in ipairs(ended[name] or {}) do
       local id = attempt.id
       if gate.has_standbys then -- The attempt may have ended before it asked the gate.
