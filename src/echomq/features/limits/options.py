@@ -19,7 +19,6 @@ from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.options.limit import Rate
 from echomq.errors import InvalidOptionError, ValidationError
-from echomq.features.limits.keys import KeySchema, declare_key_schema
 from echomq.protocol.declarations.calls import digest
 from echomq.protocol.declarations.records import Declared
 from echomq.protocol.gates.records import MAX_LIMITER_CONCURRENCY
@@ -66,7 +65,10 @@ def declare_task_limits(definition: TaskDefinition, shards: int) -> list[Declare
         return []
     by_name_queue = definition.queue if accepts_by_name(definition, definition.queue, shards) else ""
     declared = [declare_limited_task(name, by_name_queue) for name in definition.names]
-    if (schema := KeySchema.of(definition)) is not None:
+    if definition.limit is not None:
+        from echomq.features.limits.keys import KeySchema, declare_key_schema  # noqa: PLC0415 - only limits need it
+
+        schema = KeySchema.of(definition)
         declared += [declare_key_schema(name, schema) for name in definition.names]
     return declared
 

@@ -11,7 +11,7 @@ queue, usually for one tenant. A *durable step* is a part of a task whose result
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
-from typing import Final, TypeVar, Unpack
+from typing import TYPE_CHECKING, Final, TypeVar, Unpack
 
 from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
 from echomq.engine.tasks.options.naming import check_task_name
@@ -21,9 +21,7 @@ from echomq.features.audit.aio import audited
 from echomq.features.audit.entries import Actor
 from echomq.features.events.publisher_aio import publish
 from echomq.features.limits.aio import AsyncLimitStore
-from echomq.features.limits.keys import PausedKey, PausedKeyPage
 from echomq.features.limits.options import LimitOptions, TaskLimitOptions, check_queue_limits, check_task_limits
-from echomq.features.limits.pauses_aio import AsyncKeyPauses
 from echomq.features.limits.reports import QueueLimitInfo, TaskLimitInfo
 from echomq.features.queue_clients.base_aio import pin
 from echomq.features.queue_clients.consumer_aio import AsyncConsumerClient
@@ -77,6 +75,10 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.states import COUNT_NAMES, CountName, SetName, StoredState
 from echomq.protocol.steps.calls import SignalResult, load_journal, send_signal
 from echomq.protocol.steps.records import RecordKind, Replaced, SignalSent
+
+if TYPE_CHECKING:
+    from echomq.features.limits.keys import PausedKey, PausedKeyPage
+    from echomq.features.limits.pauses_aio import AsyncKeyPauses
 
 T = TypeVar("T")
 
@@ -436,13 +438,15 @@ class AsyncJobs(AsyncEnqueuer):
         return await AsyncLimitStore(self._runner, await self._router.layout()).write_task(name, {}, paused=False)
 
     @property
-    def key_pauses(self) -> AsyncKeyPauses:
+    def key_pauses(self) -> "AsyncKeyPauses":
         """The implementation of the methods for paused keys. Internal."""
+        from echomq.features.limits.pauses_aio import AsyncKeyPauses  # noqa: PLC0415 - most processes never need it
+
         return AsyncKeyPauses(self._runner, self._router, TaskRegistry() if self._registry is None else self._registry)
 
     async def pause_key(
         self, task: str, key: object, *, lane: LaneName | None = None, duration_ms: int | None = None
-    ) -> PausedKey:
+    ) -> "PausedKey":
         """Stop the jobs of one key of a task's `Limit` from starting. Running jobs finish. Safe to retry.
 
         Args:
@@ -471,7 +475,7 @@ class AsyncJobs(AsyncEnqueuer):
         """Like `resume_key`, for the `key_id` of a paused key. It needs neither the task nor the encryption keys."""
         return await self.key_pauses.resume(key_id)
 
-    async def get_paused_keys(self, *, limit: int = 100, cursor: str | None = None) -> PausedKeyPage:
+    async def get_paused_keys(self, *, limit: int = 100, cursor: str | None = None) -> "PausedKeyPage":
         """Return up to `limit` paused keys (at most 1,000), starting at the `cursor` of the previous page."""
         return await self.key_pauses.read_page(limit, cursor)
 

@@ -12,7 +12,7 @@ queue, usually for one tenant. A *durable step* is a part of a task whose result
 import math
 from collections.abc import Callable, Sequence
 from datetime import datetime
-from typing import Final, TypeVar, Unpack
+from typing import TYPE_CHECKING, Final, TypeVar, Unpack
 
 from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
 from echomq.engine.tasks.options.naming import check_task_name
@@ -21,9 +21,7 @@ from echomq.errors import EchoMQError, ValidationError
 from echomq.features.audit.entries import Actor
 from echomq.features.audit.sync import audited
 from echomq.features.events.publisher_sync import publish
-from echomq.features.limits.keys import PausedKey, PausedKeyPage
 from echomq.features.limits.options import LimitOptions, TaskLimitOptions, check_queue_limits, check_task_limits
-from echomq.features.limits.pauses_sync import SyncKeyPauses
 from echomq.features.limits.reports import QueueLimitInfo, TaskLimitInfo
 from echomq.features.limits.sync import SyncLimitStore
 from echomq.features.queue_clients.base_sync import pin
@@ -78,6 +76,10 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.states import COUNT_NAMES, CountName, SetName, StoredState
 from echomq.protocol.steps.calls import SignalResult, load_journal, send_signal
 from echomq.protocol.steps.records import RecordKind, Replaced, SignalSent
+
+if TYPE_CHECKING:
+    from echomq.features.limits.keys import PausedKey, PausedKeyPage
+    from echomq.features.limits.pauses_sync import SyncKeyPauses
 
 T = TypeVar("T")
 
@@ -433,13 +435,15 @@ class Jobs(SyncEnqueuer):
         return SyncLimitStore(self._runner, self._router.layout()).write_task(name, {}, paused=False)
 
     @property
-    def key_pauses(self) -> SyncKeyPauses:
+    def key_pauses(self) -> "SyncKeyPauses":
         """The implementation of the methods for paused keys. Internal."""
+        from echomq.features.limits.pauses_sync import SyncKeyPauses  # noqa: PLC0415 - most processes never need it
+
         return SyncKeyPauses(self._runner, self._router, TaskRegistry() if self._registry is None else self._registry)
 
     def pause_key(
         self, task: str, key: object, *, lane: LaneName | None = None, duration_ms: int | None = None
-    ) -> PausedKey:
+    ) -> "PausedKey":
         """Stop the jobs of one key of a task's `Limit` from starting. Running jobs finish. Safe to retry.
 
         Args:
@@ -468,7 +472,7 @@ class Jobs(SyncEnqueuer):
         """Like `resume_key`, for the `key_id` of a paused key. It needs neither the task nor the encryption keys."""
         return self.key_pauses.resume(key_id)
 
-    def get_paused_keys(self, *, limit: int = 100, cursor: str | None = None) -> PausedKeyPage:
+    def get_paused_keys(self, *, limit: int = 100, cursor: str | None = None) -> "PausedKeyPage":
         """Return up to `limit` paused keys (at most 1,000), starting at the `cursor` of the previous page."""
         return self.key_pauses.read_page(limit, cursor)
 
