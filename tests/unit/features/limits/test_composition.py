@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 
@@ -114,7 +115,8 @@ def test_paused_key_leaves_the_rate_to_the_other_keys(test: MemoryApp, option: s
         if endpoint == "dead":
             raise RateLimited(600, scope="key")
 
-    test.app.jobs("default").set_limits(**{option: rate})
+    limits: dict[str, Any] = {option: rate}
+    test.app.jobs("default").set_limits(**limits)
     deliver.options(lane="acme").enqueue_many([("dead",)] * 200)
     for events in range(1, 11):
         deliver.options(lane="acme").enqueue("healthy")
