@@ -64,7 +64,10 @@ def test_recipes_are_short_excerpts_of_the_example() -> None:
 @pytest.mark.postgres
 def test_example_passes_its_own_tests(tmp_path: Path) -> None:
     with postgres_cluster() as postgres:
-        environ = environment(tmp_path) | {"DATABASE_URL": database_url(postgres)}
+        environ = environment(tmp_path) | {
+            "DATABASE_URL": database_url(postgres),
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        }
         run_in_project(environ, "-m", "pytest", "-c", "/dev/null", "-p", "no:cacheprovider", "test_app.py")
 
 
