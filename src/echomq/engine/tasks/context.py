@@ -473,11 +473,7 @@ class Context:
             fraction: The completed share of the work, which is clamped to the range from 0 to 1. NaN is left out.
             message: A status message, which is cut so that the report fits in 4 KiB. A collection, a dataclass or a
                 model in this place is taken as `data`.
-            data: Anything that `emit` takes, up to 4,000 bytes.
-
-        Raises:
-            InvalidOptionError: The data cannot be serialized, or is given twice.
-            PayloadTooLargeError: The data is too large.
+            data: Anything that `emit` takes, up to 4,000 bytes. Other data is left out, and a warning gives the cause.
         """
         self._backend.update(self._job, self._job.reports.report(fraction, message, data))
 

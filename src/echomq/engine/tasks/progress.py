@@ -12,7 +12,7 @@ import msgspec
 
 from echomq._utils.text import to_text
 from echomq._utils.validation import to_plain_number
-from echomq.errors import InvalidOptionError, PayloadTooLargeError
+from echomq.errors import InvalidOptionError
 from echomq.protocol.validation import MAX_PROGRESS_DATA_BYTES
 from echomq.serialization.codecs import describe_codec_error, encode
 from echomq.serialization.durable import encode_unchecked
@@ -33,14 +33,13 @@ class ProgressReports:
         self._own_fraction: float = 0
         self._iterated_fraction: float | None = None
         self._follows_iteration = True
+        self._has_warned = False
 
     def report(self, fraction: object, message: object, data: object) -> bytes:
-        """Encode the arguments of `Context.progress`, which documents the errors."""
-        if _is_structured(message):
-            if data is not None:
-                raise InvalidOptionError("message", type(message).__name__, "text if `data` is given too")
+        """Encode the arguments of `Context.progress`. Never raises, because a report must not fail its job."""
+        if data is None and _is_structured(message):
             message, data = None, message
-        self._data = None if data is None else _encode_data(data, self._types)
+        self._data = None if data is None else self._encode_data(data)
         self._message = None if message is None else to_text(message)
         if fraction is None or (clamped := _clamp_fraction(fraction)) is None:
             return encode_progress(self._iterated_fraction, self._message, self._data)
@@ -60,6 +59,18 @@ class ProgressReports:
             return None
         self._iterated_fraction = min(fraction, 1)
         return encode_progress(self._iterated_fraction, self._message, self._data)
+
+    def _encode_data(self, data: object) -> bytes | None:
+        try:
+            if len(encoded := encode_unchecked(data, self._types)) <= MAX_PROGRESS_DATA_BYTES:
+                return encoded
+            problem = f"It exceeds {MAX_PROGRESS_DATA_BYTES} bytes. Use `ctx.emit` for anything that grows"
+        except InvalidOptionError as error:
+            problem = str(error)
+        if not self._has_warned:
+            self._has_warned = True
+            logging.getLogger("echomq.tasks").warning("Leaving out the `data` of `ctx.progress`. %s", problem)
+        return None
 
 
 def encode_progress(fraction: float | None, message: str | None, data: bytes | None = None) -> bytes:
@@ -94,12 +105,6 @@ def _is_structured(message: object) -> bool:
     if message is None or isinstance(message, str | BaseException):
         return False
     return isinstance(message, Mapping | list | tuple | set | frozenset) or field_names(message) is not None
-
-
-def _encode_data(data: object, types: TypeRegistry) -> bytes:
-    if len(encoded := encode_unchecked(data, types)) > MAX_PROGRESS_DATA_BYTES:
-        raise PayloadTooLargeError("progress", len(encoded), MAX_PROGRESS_DATA_BYTES)
-    return encoded
 
 
 def _clamp_fraction(value: Any) -> float | None:

@@ -12,7 +12,6 @@ import pytest
 from django.utils.functional import lazystr
 
 from echomq import BatchItem, Context, EchoMQ, Fail, JobHandle, JobState, Retry, Secret, Worker
-from echomq.errors import InvalidOptionError, PayloadTooLargeError
 from echomq.features.history.record import stored_steps
 from echomq.protocol.keys import QueueKeys
 from echomq.serialization.history import NO_JOURNAL, add_report, decode_journal
@@ -97,18 +96,18 @@ def test_second_argument_is_data_or_a_message(value: object, message: str | None
     assert (job.progress_updates, job.progress_data) == ([(0.5, message)], data)
 
 
-@pytest.mark.parametrize(
-    ("message", "data", "error"),
-    [
-        ({"ok": object()}, None, InvalidOptionError),
-        ({"ok": 1}, {"ok": 2}, InvalidOptionError),
-        (None, "x" * 3_999, PayloadTooLargeError),
-    ],
-    ids=["unserializable", "twice", "large"],
-)
-def test_call_refuses_data_that_cannot_arrive(message: object, data: object, error: type[Exception]) -> None:
-    with pytest.raises(error):
-        FakeJob().context.progress(0.5, message, data)
+@pytest.mark.parametrize("data", [{"ok": object()}, "x" * 3_999], ids=["unserializable", "large"])
+def test_data_that_cannot_arrive_does_not_fail_the_job(data: object, caplog: pytest.LogCaptureFixture) -> None:
+    def fill(ctx: Context) -> None:
+        ctx.progress(0.1, data={"ok": 1})
+        ctx.progress(0.4, data=data)
+        ctx.progress(0.5, "Importing", data)
+
+    with memory_app() as test:
+        job = test.app.task(fill).enqueue()
+        test.drain()
+        assert (job.status().state, *report_of(job)) == (JobState.COMPLETED, 0.5, "Importing", None)
+    assert [record.levelname for record in caplog.records if record.name == "echomq.tasks"] == ["WARNING"]
 
 
 def test_largest_data_only_shortens_the_message() -> None:
