@@ -228,7 +228,9 @@ class AsyncClients:
     def history(self, *, uses_outbox: bool = True) -> AsyncHistory:
         """Return a client for finding jobs and listing finished ones."""
         registry, get_outbox = self._settings.registry, self._backend.get_outbox if uses_outbox else lambda: None
-        return AsyncHistory(self.jobs, self._stored_jobs, self._list_queues, lambda: registry.used_queues, get_outbox)
+        return AsyncHistory(
+            self.runner, self.jobs, self._stored_jobs, self._list_queues, lambda: registry.used_queues, get_outbox
+        )
 
     def workers(self) -> AsyncWorkers:
         """Return a client for controlling workers."""

@@ -227,7 +227,9 @@ class SyncClients:
     def history(self, *, uses_outbox: bool = True) -> History:
         """Return a client for finding jobs and listing finished ones."""
         registry, get_outbox = self._settings.registry, self._backend.get_outbox if uses_outbox else lambda: None
-        return History(self.jobs, self._stored_jobs, self._list_queues, lambda: registry.used_queues, get_outbox)
+        return History(
+            self.runner, self.jobs, self._stored_jobs, self._list_queues, lambda: registry.used_queues, get_outbox
+        )
 
     def workers(self) -> Workers:
         """Return a client for controlling workers."""

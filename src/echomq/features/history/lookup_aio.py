@@ -5,24 +5,30 @@ and a record in the *history*, the queue's bounded log of completed jobs. A job 
 leaves only a short record, called a *tombstone*. A lookup tries each of these places.
 """
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
+from typing import NamedTuple, TypeVar
 
 from echomq.engine.session.runner_aio import AsyncCallRunner
-from echomq.errors import InvalidOptionError
+from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.features.history.record import JobRecord, record_from_completion, record_from_result, record_from_row
 from echomq.features.queue_clients.base_aio import pin, router_of
 from echomq.features.queue_clients.jobs_aio import AsyncJobs
 from echomq.features.transactions.aio import find_or_send
 from echomq.features.transactions.deferred import Outbox, RowOutcome
-from echomq.protocol import Failed, Finished
+from echomq.protocol import Failed, Finished, Gone
+from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.calls import get_tombstone
 from echomq.protocol.queries.records import StoredJob
-from echomq.protocol.results.calls import read_history
+from echomq.protocol.results.calls import get_result, read_history
+from echomq.protocol.results.records import HistoryBatches
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.serialization.history import decode_completions
+
+T = TypeVar("T")
 
 
 class AsyncHistory:
@@ -34,12 +40,14 @@ class AsyncHistory:
 
     def __init__(
         self,
+        runner: AsyncCallRunner,
         get_jobs: Callable[[str], AsyncJobs],
         get_foreign_jobs: Callable[[str], Awaitable[AsyncJobs]],
         list_queues: Callable[[], Awaitable[list[str]]],
         known_queues: Callable[[], Iterable[str]],
         get_outbox: Callable[[], Outbox | None] = lambda: None,
     ) -> None:
+        self._runner = runner
         self._get_jobs = get_jobs
         # This client needs no settings of the queue, so it also works for the queue of another application.
         self._get_foreign_jobs = get_foreign_jobs
@@ -69,33 +77,99 @@ class AsyncHistory:
         return None if isinstance(found, RowOutcome) else found
 
     async def _find(self, job_id: JobId, queues: list[str] | None) -> JobRecord | None:
+        search = AsyncJobSearch(self._runner, self._get_jobs, job_id)
         first = sorted(self._known_queues()) if queues is None else queues
-        record = await find_job(job_id, [self._get_jobs(queue) for queue in first])
-        if record is None and queues is None:
+        found = await search.find([self._get_jobs(queue) for queue in first])
+        if found is None and queues is None:
             others = [await self._get_foreign_jobs(name) for name in await self._list_queues() if name not in first]
-            record = await find_job(job_id, others)
-        return record
+            found = await search.find(others)
+        if found is None and search.errors:
+            raise search.errors[0]
+        return None if found is None else found.record
 
 
-async def find_job(job_id: JobId, queues: list[AsyncJobs]) -> JobRecord | None:
-    """Return a job in any state from the first of these queues that has it."""
-    # Reading a row or a result is cheap, so try those in every queue before searching whole histories.
-    for queue in queues:
-        # Find the shard (the part of the queue) that has the job, and send the following reads only there.
-        jobs = pin(queue, [await router_of(queue).locate_job(job_id)])
-        if isinstance(row := await jobs.get_job(job_id), StoredJob):
-            return record_from_row(jobs.queue, row)
-        if isinstance(finished := await jobs.get_result(job_id), Finished):
-            record = await find_completed(jobs, job_id) or record_from_result(jobs.queue, finished)
-            return replace(record, result=finished.result or record.result)
-        if isinstance(finished, Failed):
-            row = await router_of(jobs).runner.run(get_tombstone(jobs.keys, job_id))
-            # The id of the cancelled job may have been used again since, so prefer a record of a completion.
-            if isinstance(row, StoredJob):
-                return await find_completed(jobs, job_id) or record_from_row(jobs.queue, row)
-    for queue in queues:
-        if (completed := await find_completed(queue, job_id)) is not None:
-            return completed
+class Match(NamedTuple):
+    """A job that a search has found, and its shard."""
+
+    record: JobRecord
+    shard: QueueKeys
+
+
+class AsyncJobSearch:
+    """One search for a job in many queues. Each step asks all the shards in one round trip.
+
+    Attributes:
+        errors: Why shards have not answered. They only matter if no other shard has the job.
+    """
+
+    def __init__(self, runner: AsyncCallRunner, get_jobs: Callable[[str], AsyncJobs], job_id: JobId) -> None:
+        self._runner = runner
+        self._get_jobs = get_jobs
+        self.job_id = job_id
+        self.errors: list[EchoMQError] = []
+
+    async def find(self, queues: Iterable[AsyncJobs]) -> Match | None:
+        """Find the job in any state."""
+        shards = [keys for jobs in queues for keys in await router_of(jobs).list_keys()]
+        # Reading a row or a result is cheap, so try those in every queue before searching whole histories.
+        return await self.find_recent(shards) or await self.find_in_histories(shards)
+
+    async def find_recent(self, shards: Sequence[QueueKeys]) -> Match | None:
+        """Find the job if it has a row, a result or a tombstone."""
+        for keys, verdict in await self.ask(shards, partial(get_result, job_id=self.job_id)):
+            if not isinstance(verdict, Gone) and (
+                record := await _read_recent(pin(self._get_jobs(keys.queue), [keys]), self.job_id)
+            ):
+                return Match(record, keys)
+        return None
+
+    async def find_in_histories(self, shards: Sequence[QueueKeys]) -> Match | None:
+        """Find the job among the completed jobs."""
+        cursors: dict[QueueKeys, int | None] = {}
+
+        def read_page(keys: QueueKeys) -> Call[HistoryBatches]:
+            return read_history(keys, limit=1, before=cursors.get(keys), job_ids=[self.job_id])
+
+        while shards:
+            pages = await self.ask(shards, read_page)
+            for keys, page in pages:
+                for batch in page.batches:
+                    if completion := dict(decode_completions(batch)).get(self.job_id):
+                        return Match(record_from_completion(keys.queue, self.job_id, completion), keys)
+                cursors[keys] = page.before
+            shards = [keys for keys, page in pages if page.before is not None]
+        return None
+
+    async def ask(
+        self, shards: Sequence[QueueKeys], build: Callable[[QueueKeys], Call[T]]
+    ) -> list[tuple[QueueKeys, T]]:
+        """Return the verdicts of the shards that answer. Raise if all of them are unavailable."""
+        verdicts = await self._runner.run_all([build(keys) for keys in shards]) if shards else []
+        errors = [each for each in verdicts if isinstance(each, EchoMQError)]
+        if errors and sum(error.is_transient for error in errors) == len(shards):
+            raise errors[0]
+        self.errors += errors
+        return [(keys, each) for keys, each in zip(shards, verdicts, strict=True) if not isinstance(each, EchoMQError)]
+
+
+async def find_job(jobs: AsyncJobs, job_id: JobId) -> JobRecord | None:
+    """Return a job in any state from one queue."""
+    shard = pin(jobs, [await router_of(jobs).locate_job(job_id)])
+    return await _read_recent(shard, job_id) or await find_completed(jobs, job_id)
+
+
+async def _read_recent(shard: AsyncJobs, job_id: JobId) -> JobRecord | None:
+    """Return a job that has a row, a result or a tombstone."""
+    if isinstance(row := await shard.get_job(job_id), StoredJob):
+        return record_from_row(shard.queue, row)
+    if isinstance(finished := await shard.get_result(job_id), Finished):
+        record = await find_completed(shard, job_id) or record_from_result(shard.queue, finished)
+        return replace(record, result=finished.result or record.result)
+    if isinstance(finished, Failed):
+        row = await router_of(shard).runner.run(get_tombstone(shard.keys, job_id))
+        # The id of the cancelled job may have been used again since, so prefer a record of a completion.
+        if isinstance(row, StoredJob):
+            return await find_completed(shard, job_id) or record_from_row(shard.queue, row)
     return None
 
 

@@ -10,33 +10,24 @@ task therefore comes from the history, or else from the index of results that wo
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.status import JobStatus
-from echomq.errors import EchoMQError
-from echomq.features.history.lookup_sync import find_job
-from echomq.features.queue_clients.base_sync import pin
+from echomq.features.history.lookup_sync import SyncJobSearch
 from echomq.features.queue_clients.jobs_sync import Jobs
 from echomq.features.sharding.directory_sync import SyncShardDirectory
 from echomq.features.transactions.deferred import DeferredSends, Outbox
 from echomq.features.transactions.sync import follow_duplicate
 from echomq.features.workflows.handle import WorkflowStatus
-from echomq.protocol import Gone
-from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, parse_registered
 from echomq.protocol.monitoring.calls import list_queues
 from echomq.protocol.moves.calls import get_move
-from echomq.protocol.results.calls import get_result, read_history
-from echomq.protocol.results.records import HistoryBatches
 from echomq.protocol.retention.calls import find_result_task
 from echomq.protocol.workflows.calls import get_workflow
-from echomq.serialization.history import decode_completions
-
-T = TypeVar("T")
 
 _MAX_REDIRECTS: Final = 10
 
@@ -109,23 +100,23 @@ class SyncFinder:
 
     def _search(self, job_id: JobId) -> FoundJob | FoundWorkflow | JobId | None:
         """Return where the job is, or the id under which it continues."""
-        known, outages = self._known_queues(), list[EchoMQError]()
+        search, known = SyncJobSearch(self._runner, self._get_jobs, job_id), self._known_queues()
         own = self._list_shards(known)
-        if found := self._find_recent(own, job_id, outages):
+        if found := self._find_recent(search, own):
             return found
         namespace = self._unsent.sessions.namespace
         registered = parse_registered(self._runner.run(list_queues()))
         others = self._list_shards({keys.queue for keys in registered if keys.namespace == namespace} - known)
         shards = [*own, *others]
         result = (
-            self._find_recent(others, job_id, outages)
-            or self._find_workflow(shards, job_id, outages)
-            or self._find_copy(shards, job_id, outages)
-            or self._find_in_histories(shards, job_id, outages)
-            or self._find_in_outbox(shards, job_id, outages)
+            self._find_recent(search, others)
+            or self._find_workflow(search, shards)
+            or self._find_copy(search, shards)
+            or self._find_in_histories(search, shards)
+            or self._find_in_outbox(search, shards)
         )
-        # A cluster node that is down only matters if no other node has the job.
-        if result is None and outages:
+        # Lasting errors are ignored, because the user may have no access to a queue.
+        if result is None and (outages := [error for error in search.errors if error.is_transient]):
             raise outages[0]
         return result
 
@@ -137,31 +128,15 @@ class SyncFinder:
             shards += (self._layout_of(queue, count) if count else self._directory.get(queue)).shards
         return shards
 
-    def _ask(
-        self, shards: Sequence[QueueKeys], build: Callable[[QueueKeys], Call[T]], outages: list[EchoMQError]
-    ) -> list[tuple[QueueKeys, T]]:
-        """Return the verdicts of the shards that answer. Add transient errors to `outages`, or raise if all fail."""
-        verdicts = self._runner.run_all([build(keys) for keys in shards]) if shards else []
-        # Other errors are ignored, because the user may have no access to a queue.
-        failures = [each for each in verdicts if isinstance(each, EchoMQError) and each.is_transient]
-        if failures and len(failures) == len(shards):
-            raise failures[0]
-        outages += failures
-        return [(keys, each) for keys, each in zip(shards, verdicts, strict=True) if not isinstance(each, EchoMQError)]
-
-    def _find_recent(
-        self, shards: Sequence[QueueKeys], job_id: JobId, outages: list[EchoMQError]
-    ) -> FoundJob | FoundWorkflow | None:
-        """Find a job that has not completed, or whose result or receipt is still stored."""
-        for keys, verdict in self._ask(shards, partial(get_result, job_id=job_id), outages):
-            if isinstance(verdict, Gone) or not (job := find_job(job_id, [pin(self._get_jobs(keys.queue), [keys])])):
-                continue
-            # The server stores a running workflow like a job without a task.
-            if job.task is None and self._runner.run(get_workflow(keys, job_id)) is not None:
-                return FoundWorkflow(keys.queue)
-            task = job.task or (self._find_in_index(keys, job_id) if job.result else None)
-            return FoundJob(job_id, keys.queue, task, keys)
-        return None
+    def _find_recent(self, search: SyncJobSearch, shards: Sequence[QueueKeys]) -> FoundJob | FoundWorkflow | None:
+        if (match := search.find_recent(shards)) is None:
+            return None
+        job, keys = match
+        # The server stores a running workflow like a job without a task.
+        if job.task is None and self._runner.run(get_workflow(keys, job.job_id)) is not None:
+            return FoundWorkflow(keys.queue)
+        task = job.task or (self._find_in_index(keys, job.job_id) if job.result else None)
+        return FoundJob(job.job_id, keys.queue, task, keys)
 
     def _find_in_index(self, keys: QueueKeys, job_id: JobId) -> str | None:
         found = self._runner.run(find_result_task(keys, job_id))
@@ -169,44 +144,30 @@ class SyncFinder:
             found = self._runner.run(find_result_task(keys, job_id, cursor=found))
         return found
 
-    def _find_workflow(
-        self, shards: Sequence[QueueKeys], job_id: JobId, outages: list[EchoMQError]
-    ) -> FoundWorkflow | None:
-        verdicts = self._ask(shards, partial(get_workflow, workflow_id=job_id), outages)
+    def _find_workflow(self, search: SyncJobSearch, shards: Sequence[QueueKeys]) -> FoundWorkflow | None:
+        verdicts = search.ask(shards, partial(get_workflow, workflow_id=search.job_id))
         return next((FoundWorkflow(info.queue) for _, info in verdicts if info), None)
 
-    def _find_copy(self, shards: Sequence[QueueKeys], job_id: JobId, outages: list[EchoMQError]) -> JobId | None:
-        verdicts = self._ask(shards, partial(get_move, job_id=job_id), outages)
+    def _find_copy(self, search: SyncJobSearch, shards: Sequence[QueueKeys]) -> JobId | None:
+        verdicts = search.ask(shards, partial(get_move, job_id=search.job_id))
         return next((copy.job_id for _, copy in verdicts if copy), None)
 
-    def _find_in_histories(
-        self, shards: Sequence[QueueKeys], job_id: JobId, outages: list[EchoMQError]
-    ) -> FoundJob | None:
-        cursors: dict[bytes, int | None] = {}
-
-        def read_page(keys: QueueKeys) -> Call[HistoryBatches]:
-            return read_history(keys, limit=1, before=cursors.get(keys.base), job_ids=[job_id])
-
-        while shards:
-            pages = self._ask(shards, read_page, outages)
-            for keys, page in pages:
-                for batch in page.batches:
-                    if job := dict(decode_completions(batch)).get(job_id):
-                        return FoundJob(job_id, keys.queue, job.task or None, keys)
-                cursors[keys.base] = page.before
-            shards = [keys for keys, page in pages if page.before is not None]
-        return None
+    def _find_in_histories(self, search: SyncJobSearch, shards: Sequence[QueueKeys]) -> FoundJob | None:
+        if (match := search.find_in_histories(shards)) is None:
+            return None
+        return FoundJob(search.job_id, match.record.queue, match.record.task, match.shard)
 
     def _find_in_outbox(
-        self, shards: Sequence[QueueKeys], job_id: JobId, outages: list[EchoMQError]
+        self, search: SyncJobSearch, shards: Sequence[QueueKeys]
     ) -> FoundJob | FoundWorkflow | JobId | None:
+        job_id = search.job_id
         if (outbox := self._unsent.get_outbox()) is None:
             return None
         if stored := SyncWaits.for_database(partial(outbox.find_stored, job_id)):
             row, data = stored
             return FoundWorkflow(row.queue) if data.is_workflow else FoundJob(job_id, row.queue, row.name)
         # A relay may have sent and deleted the row since the search began, or have dropped the row as a duplicate.
-        if found := self._find_recent(shards, job_id, outages):
+        if found := self._find_recent(search, shards):
             return found
         existing_id = follow_duplicate(self._runner, shards, job_id)
         return None if existing_id == job_id else existing_id

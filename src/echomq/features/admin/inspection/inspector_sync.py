@@ -290,14 +290,14 @@ class Inspector(SyncActivityReader):
             ValidationError: The id is malformed.
         """
         job_id = JobId.parse(job_id)
-        searched = None if queue is None else [self._get_jobs(queue)]
-        record = self._history.get(job_id) if searched is None else find_job(job_id, searched)
+        searched = None if queue is None else self._get_jobs(queue)
+        record = self._history.get(job_id) if searched is None else find_job(searched, job_id)
         if record is None:
             return None
         jobs = self._get_jobs(record.queue)
         status = self._status_reader.status(jobs, job_id)
         if status.state.is_terminal and status.state is not record.state:  # It ended between the two reads.
-            record = find_job(job_id, [jobs])
+            record = find_job(jobs, job_id)
         if record is None or status.state is JobState.ABSENT:
             return None
         if record.state is JobState.COMPLETED:

@@ -97,7 +97,7 @@ class AsyncStatusReader:
                     attempts = record.attempt_count
                 return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=attempts, progress=progress)
             case Failed(is_cancelled=True):
-                if (job := await find_job(job_id, [jobs])) is None:
+                if (job := await find_job(jobs, job_id)) is None:
                     return JobStatus(job_id=job_id, state=JobState.ABSENT)
                 tombstone = await self._runner.run(get_tombstone(keys, job_id))
                 return JobStatus(
