@@ -30,7 +30,6 @@ class ProgressReports:
         self._types = types
         self._message: str | None = None
         self._data: bytes | None = None
-        self._own_fraction: float = 0
         self._iterated_fraction: float | None = None
         self._follows_iteration = True
         self._has_warned = False
@@ -43,19 +42,16 @@ class ProgressReports:
         self._message = None if message is None else to_text(message)
         if fraction is None or (clamped := _clamp_fraction(fraction)) is None:
             return encode_progress(self._iterated_fraction, self._message, self._data)
-        self._own_fraction, self._iterated_fraction, self._follows_iteration = clamped, None, False
+        self._iterated_fraction = None
+        self._follows_iteration &= clamped == 0
         return encode_progress(clamped, self._message, self._data)
-
-    def begin_iteration(self) -> None:
-        """Let an iteration supply the fraction, until the task reports a fraction of its own."""
-        self._follows_iteration = True
 
     def report_iteration(self, fraction: float) -> bytes | None:
         """Encode an iteration's fraction with the task's last message and data.
 
-        Returns None if the task has reported a fraction during this iteration, or a higher fraction before it.
+        Returns None if the task has reported a fraction above 0, because the loop may then be one stage of many.
         """
-        if not self._follows_iteration or fraction < self._own_fraction:
+        if not self._follows_iteration:
             return None
         self._iterated_fraction = min(fraction, 1)
         return encode_progress(self._iterated_fraction, self._message, self._data)

@@ -249,8 +249,6 @@ class Replay:
     @contextmanager
     def run_loop(self, name: str) -> Iterator[None]:
         """List an iteration in `loops` for the duration of the block."""
-        if not self.loops:
-            self.attempt.reports.begin_iteration()
         self.loops.append(name)
         try:
             yield

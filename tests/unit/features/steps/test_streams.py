@@ -384,3 +384,18 @@ def test_reports_of_the_task_and_the_loop_keep_each_other(
     status = job.status()
     assert (status.fraction, status.message, status.data) == (shown, "importing", {"last": "a"})
     assert fractions == ([] if own else [0.5])
+
+
+@pytest.mark.parametrize(("own", "expected"), [(0, [0.5, 1, 1]), (0.1, [])])
+def test_loop_leaves_the_bar_to_a_task_that_reports_its_own_stages(
+    jobs: MemoryApp, fractions: list[float], own: float, expected: list[float]
+) -> None:
+    def body(ctx: Context) -> None:
+        ctx.progress(own, "fetching")
+        list(ctx.iterate("files", "ab"))
+        ctx.progress(0.5, "converting")
+        list(ctx.iterate("pages", "abcd"))
+
+    job = enqueue(jobs, body)
+    jobs.drain()
+    assert (fractions, job.status().fraction) == (expected, 0.5)
