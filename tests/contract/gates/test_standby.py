@@ -1,12 +1,14 @@
 """A gate and the limits of lanes together: a job that one of them holds back uses nothing of the other."""
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 from echomq.protocol import NewJob
 from echomq.protocol.ack.calls import bury, complete
 from echomq.protocol.call import Call
+from echomq.protocol.clock.calls import rewind_times
 from echomq.protocol.enqueue.calls import enqueue_job
 from echomq.protocol.gates.calls import block
 from echomq.protocol.gates.records import LimiterRule, Quota, Refused
@@ -15,6 +17,8 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import gpause, gresume
 from echomq.protocol.limits.calls import pause_for, set_lane_limits, set_limits
 from echomq.protocol.limits.records import RateLimit
+from echomq.protocol.maintenance.calls import promote
+from echomq.protocol.queries.calls import get_state
 from echomq.protocol.states import StoredState
 from tests.contract.gates.test_gates import GATE, IN_ORDER, Consumer, block_two_lanes, finish_all
 from tests.support.case import Case
@@ -99,6 +103,16 @@ def test_lane_is_not_stranded_if_its_job_on_standby_never_asks(case: Case, endin
         )
         case.body.advance(1)
     assert (worker.sweep(), worker.start()) == (1, [J3])
+
+
+@pytest.mark.parametrize(("part", "expected"), [("standby", PENDING), ("holders", StoredState.SCHEDULED)])
+def test_clock_that_goes_back_does_not_delay_a_job_on_standby(case: Case, part: Any, expected: StoredState) -> None:
+    keys = case.keys
+    seed = case.seed().scheduled(J1, due=24, attempts=1, group=RED.encode(), wait=b"1 unblocked " + GATE.encode())
+    case.given(seed.member(keys.gate(part, GATE), J1, 256))
+    case.body.run(rewind_times(keys))
+    case.body.run(promote(keys))
+    assert case.body.run(get_state(keys, J1)) == expected
 
 
 def test_lane_gets_only_as_many_reservations_as_it_has_slots(case: Case) -> None:

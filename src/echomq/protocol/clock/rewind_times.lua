@@ -145,8 +145,11 @@ end
 rewind.schedule = function(id, score)
   local job_key, times = base .. 'job:' .. id, {}
   local job = read_fields(job_key, 'attempts', 'wait', 'delays', 'steps')
-  if read_wait(job) == 'hooks' then -- It is held for a fixed time, while a worker runs its enqueue hooks.
+  local reason, gate = read_wait(job)
+  if reason == 'hooks' then -- It is held for a fixed time, while a worker runs its enqueue hooks.
     return rewound(hold_until(now) - now, score)
+  elseif reason == 'unblocked' and not try_read('ZSCORE', base .. 'gate:holders:' .. gate, id) then
+    return rewound(0, score) -- A job on standby is due within seconds, and has no reservation for its gate to correct.
   end
   -- `delays` has `<duration> <due>` for each of the job's latest waits that was given as a duration.
   local delays = string.gsub(job.delays or '', '(%d+) (%d+)', function(duration, due)
