@@ -53,6 +53,7 @@
 --@use hasten_holder
 --@use raise_priority
 --@use set_wait
+--@use wait_gate
 --@use read_key
 
 local call, base, now = redis.call, base_key, now_ms()
@@ -129,8 +130,8 @@ if holder then
     else
       call('HDEL', holder_key, 'expires_at')
     end
-    -- A job that was claimed has had its delay. If it waits again, as for its task's limit, it keeps its place.
-    local old_due = holder_row.attempts == '0' and call('ZSCORE', schedule_key, holder)
+    -- A job that was claimed, or that its task's limit has blocked, has had its delay and keeps its place.
+    local old_due = holder_row.attempts == '0' and not wait_gate(holder_row) and call('ZSCORE', schedule_key, holder)
     if old_due then
       local new_due = math.min(due or now, parse_counter(holder_row.debounce_until or '') or math.huge)
       call('ZADD', schedule_key, format_int(new_due), holder)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from echomq import BatchItem, Context, EchoMQ, JobState, Limit, RateLimited
+from echomq import BatchItem, Context, EchoMQ, JobState, Limit, RateLimited, Task, Unique
 from echomq.app import state_of
 from echomq.errors import InvalidOptionError
 from echomq.protocol.gates.calls import sweep_gates
@@ -163,3 +163,37 @@ def test_item_of_a_batch_pauses_its_own_key_and_tries_alone(test: MemoryApp) -> 
 def test_unknown_scope_is_refused() -> None:
     with pytest.raises(InvalidOptionError):
         RateLimited(1, scope="queue")  # type: ignore[arg-type]
+
+
+def define_unique(test: MemoryApp, unique: Unique, sent: list[tuple[str, int]]) -> Task[[str, int], None]:
+    """Define a unique task whose key "dead" is paused, under a rate that has a backlog blocked without claims."""
+
+    @test.app.task(name="deliver", limit=Limit(concurrency=1, key="endpoint"), unique=unique)
+    def deliver(endpoint: str, event: int) -> None:
+        sent.append((endpoint, event))
+
+    test.app.jobs("default").set_limits(rate="1/s")
+    test.app.jobs("default").pause_key("deliver", "dead")
+    return deliver
+
+
+@pytest.mark.parametrize("unique", [Unique(), Unique(debounce=60)], ids=["dropped", "debounced"])
+def test_duplicate_leaves_a_job_blocked_that_was_never_claimed(test: MemoryApp, unique: Unique) -> None:
+    sent: list[tuple[str, int]] = []
+    deliver = define_unique(test, unique, sent)
+    jobs = [deliver.enqueue("dead", event) for event in range(3)]
+    test.run_for(61)
+    deliver.enqueue("dead", 1)
+    assert [job.status().state for job in jobs] == [JobState.BLOCKED] * 3
+    test.app.jobs("default").resume_key("deliver", "dead")
+    test.run_for(5)
+    assert sent == [("dead", event) for event in range(3)]
+
+
+def test_job_whose_key_a_duplicate_has_replaced_does_not_wait_for_its_former_key(test: MemoryApp) -> None:
+    sent: list[tuple[str, int]] = []
+    deliver = define_unique(test, Unique(by=["event"], debounce=60), sent)
+    for endpoint, event in (("dead", 0), ("dead", 1), ("well", 1)):
+        deliver.enqueue(endpoint, event)
+    test.run_for(65)
+    assert sent == [("well", 1)]

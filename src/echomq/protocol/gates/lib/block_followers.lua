@@ -13,9 +13,11 @@ local MAX_GAP = 10 -- The search ends after this many other jobs in a row.
 local function block_followers(base, gate, lane, is_ordered)
   local gap = 0
   for _, id in ipairs(redis.call('ZRANGE', lane and lane.key or base .. 'pending', 0, MAX_FOLLOWERS - 1)) do
-    local job = read_fields(base .. 'job:' .. id, 'attempts', 'gate', 'group', 'priority', 'ordered', 'wait')
+    local job =
+      read_fields(base .. 'job:' .. id, 'attempts', 'gate', 'group', 'priority', 'ordered', 'wait', 'duplicates')
     local is_newcomer = job.attempts == '0' and not wait_gate(job)
-    if is_newcomer and job.gate == gate and (job.ordered or not is_ordered) then
+    local has_same_gate = job.gate == gate and not job.duplicates -- A duplicate may have replaced the job's key.
+    if is_newcomer and has_same_gate and (job.ordered or not is_ordered) then
       remove_from_ready(base, id, lane and lane.group, lane)
       block_job(base, gate, id, job, is_ordered)
       gap = 0
