@@ -28,7 +28,8 @@ def test_operator_pauses_and_resumes_keys(
     with shop, running(Worker(shop)):
         deliver.enqueue(1).result(timeout=30)
         wait_until(lambda: app.inspector().workers("default"))
-        page.goto(f"{dashboard(app, redact=hide_email)}/tasks")
+        base = dashboard(app, redact=hide_email)
+        page.goto(f"{base}/tasks")
         page.get_by_role("link", name="Keys of shop.deliver").click()
         expect(page.get_by_role("main")).to_contain_text("No key is paused")
 
@@ -65,6 +66,12 @@ def test_operator_pauses_and_resumes_keys(
         page.get_by_role("button", name="Resume key").click()
         jobs[0].result(timeout=30)
 
+        page.goto(f"{base}/queues/default/keys")
+        mistyped = {"task": "shop.deliver", "key": "ada@example.com"}
+        token = page.locator("[name=csrf_token]").first.input_value()
+        refusal = page.request.post(f"{base}/queues/default/keys/resume", form={"csrf_token": token, **mistyped})
+        assert (refusal.status, "must be a valid int" in refusal.text()) == (400, True)
+
     entries = app.audit_log().read().entries
-    assert [entry.action for entry in entries if entry.source == "dashboard"] == ["resume_key"] * 3 + ["pause_key"] * 2
+    assert [entry.action for entry in entries if entry.source == "dashboard"] == ["resume_key"] * 4 + ["pause_key"] * 2
     assert "ada@example.com" not in repr(entries)

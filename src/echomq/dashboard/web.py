@@ -31,7 +31,14 @@ from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans
 from echomq.engine.tasks.states import SUSPENDED_STATES, JobState
-from echomq.errors import ConnectionFailedError, DurabilityError, EchoMQError, OutcomeUnknownError, ValidationError
+from echomq.errors import (
+    ConnectionFailedError,
+    DurabilityError,
+    EchoMQError,
+    InvalidOptionError,
+    OutcomeUnknownError,
+    ValidationError,
+)
 from echomq.features.admin.bulk.selection import BulkAction, suitable_actions
 from echomq.features.admin.inspection.queues import Backlog
 from echomq.features.admin.search.filters import mask_filter
@@ -51,7 +58,7 @@ SELECTABLE_STATES: Final = {
 _STATIC: Final = Path(__file__).with_name("static")
 _FLASH_COOKIE: Final = "echomq_flash"
 _MAX_FLASH_LENGTH: Final = 300
-# `signal_value` is job data, which does not belong in the audit log.
+# `key` and `signal_value` are job data, which does not belong in the audit log.
 _UNRECORDED_FIELDS: Final = ("csrf_token", "key", "next", "previewed", "seen", "shown", "signal_value")
 _MAX_PARAM_LENGTH: Final = 1000
 _MAX_PAGE: Final = 1_000_000
@@ -265,6 +272,8 @@ async def _run_action(request: Request, form: FormData, name: str, handler: Acti
             result = await handler(request, form)
     except (HTTPException, EchoMQError) as error:
         message = error.detail if isinstance(error, HTTPException) else str(error)
+        if isinstance(error, InvalidOptionError) and error.name in _UNRECORDED_FIELDS:  # The error quotes the value.
+            message = f"Invalid {error.name}."
         await record("unknown" if isinstance(error, OutcomeUnknownError) else "failed", message)
         raise
     except (Exception, asyncio.CancelledError) as error:
