@@ -542,7 +542,7 @@ def _key_pause(status: JobStatus, blocker: Blocker, subject: str) -> Iterator[Wa
         yield WaitReason("key_paused", f"the {subject} is paused until {end}, because {cause}", hint)
     elif blocker.probe is not None:
         message = f"the {subject} was paused, and job {blocker.probe} is trying first"
-        yield WaitReason("key_probe", message, "wait: the other jobs follow unless that job pauses it again")
+        yield WaitReason("key_probe", message, "wait: the other jobs follow once a job has succeeded")
 
 
 def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:
