@@ -258,7 +258,9 @@ def _add_task(declared: "base.Task[..., Any]", backend: BaseTaskBackend, *, is_m
         raise
     except ValidationError as error:
         raise InvalidTaskError(path, f"{error} (in `@task`, or in TASKS[{backend.alias!r}]['OPTIONS'])") from error
-    task.definition = replace(task.definition, unwrap_arguments=partial(_unwrap_arguments, declared))
+    task.definition = replace(
+        task.definition, unwrap_arguments=partial(_unwrap_arguments, declared), wrapped=declared.func
+    )
     if not is_main:
         state_of(get_app()).registry.possibly_unused.add(task.name)
     registration = _Registration(declared, backend.alias, options, task)

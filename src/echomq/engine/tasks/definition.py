@@ -359,6 +359,8 @@ class TaskDefinition:
     is_reference: bool = False
     unwrap_arguments: Callable[[dict[str, Any]], dict[str, Any]] | None = field(default=None, compare=False)
     """For a job that wraps a Celery or Django task: converts the job's arguments to those of the wrapped task."""
+    wrapped: Callable[..., Any] | None = field(default=None, compare=False)
+    """For a job that wraps a Django task: the function that is called with the job's argument `kwargs`."""
     get_keyring: Callable[[], Keyring] = field(default_factory=lambda: lambda: NO_KEYS, compare=False)
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
 

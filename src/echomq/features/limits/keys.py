@@ -32,6 +32,7 @@ from echomq.serialization.tags import TypeRegistry
 from echomq.serialization.values import ValueCodec, decode_stored_arguments
 
 _ANY: Final = "any"
+_JSON_TYPES: Final = ("bool", "dict", "float", "int", "list", "nonetype", "str")
 _PARSERS: Final[Mapping[str, Callable[[str], object]]] = {"int": int, "uuid": UUID, "str": str}
 _SAMPLE_DIGEST: Final = "0" * 24
 
@@ -79,6 +80,7 @@ class KeySchema(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         name: The name of the limit.
         parts: For each path in `Limit.key`, the names of the types that its value can have, in lower case.
+            If the annotation is not enforced, "any" is among them, and the others only settle ambiguous text.
         sample_hash: What the task's encryption keys make of a fixed digest, to detect a client with other keys.
     """
 
@@ -93,17 +95,11 @@ class KeySchema(msgspec.Struct, frozen=True, kw_only=True):
         """Return the schema of a task, or None if the task has no limit."""
         if (limit := definition.limit) is None:
             return None
-        schema, codec = definition.schema, ValueCodec(Any, "json", definition.schema.types)
-        hints = {} if schema.is_lenient else {param.name: param.hint for param in schema.signature.parameters}
-        parts = tuple(
-            (".".join(path), tuple(sorted({*_name_types(hints.get(path[0], Any), path[1:], codec)})))
-            for path in limit.paths
-        )
         return cls(
             name=limit.name or definition.name,
             queue=definition.queue,
             per_lane=limit.per_lane,
-            parts=parts,
+            parts=tuple((".".join(path), tuple(sorted(_find_types(definition, path)))) for path in limit.paths),
             sample_hash=definition.get_keyring().hash(_SAMPLE_DIGEST),
         )
 
@@ -165,6 +161,17 @@ def declare_key_schema(task: str, schema: KeySchema | None = None) -> Declared:
     return Declared(f"key {task}", digest([encoded]), encoded)
 
 
+def _find_types(definition: TaskDefinition, path: Sequence[str]) -> set[str]:
+    """Return the names of the types that one part of a task's key can have."""
+    schema, codec = definition.schema, ValueCodec(Any, "json", definition.schema.types)
+    if definition.wrapped is not None:  # Django passes plain JSON, whatever the annotation says.
+        names = {"int", "str"} & {*_name_types(definition.wrapped, path[1:], codec)}
+        return {*names, _ANY} if names else {*_JSON_TYPES}
+    hints = {param.name: param.hint for param in schema.signature.parameters}
+    names = {*_name_types(hints.get(path[0], Any), path[1:], codec)}
+    return {*names, _ANY} if schema.is_lenient else names
+
+
 def _name_types(hint: Any, path: Sequence[str], codec: ValueCodec) -> Iterator[str]:
     """Yield the names of the types that an annotation allows at a path below it."""
     origin, args = get_origin(hint), get_args(hint)
@@ -222,6 +229,7 @@ def _parse_part(path: str, types: Sequence[str], value: object) -> object:
             readings[name] = parse(text)
     if not readings:
         raise InvalidOptionError("key", value, f"a valid {' or '.join(parsers)}, like `{path}`")
+    readings = {name: reading for name, reading in readings.items() if name in types} or readings
     if len(readings) > 1:
         choices = " or ".join(f"{name}:{text:.40}" for name in readings)
         raise InvalidOptionError("key", value, f"written as {choices}, because `{path}` can have several types")

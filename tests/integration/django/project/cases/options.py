@@ -2,6 +2,7 @@
 
 import pickle
 from unittest import skipUnless
+from uuid import uuid4
 
 import django
 from django.test import TestCase
@@ -23,7 +24,10 @@ if standard.ACCEPTS_OPTIONS:
     def notify(context, order, kind="mail", text=""): ...
 
     @task(limit=Limit(rate="1/h", key="order"))
-    def ship(*, order): ...
+    def ship(*, order: int): ...
+
+    @task(limit=Limit(concurrency=1, key="order"))
+    def pack(*, order): ...
 
     @task(interruptible=False)
     def thread_only(): ...
@@ -69,6 +73,21 @@ class OptionTests(TestCase):
         results = [ship.enqueue(order=1), ship.using(backend="once").enqueue(order=1), ship.enqueue(order=2)]
         self.jobs.drain()
         assert [ship.get_result(result.id).is_finished for result in results] == [True, False, True]
+
+    def test_operator_writes_a_key_as_it_is_annotated(self):
+        jobs = app.jobs("default")
+        jobs.pause_key(ship.module_path, "1")
+        jobs.pause_key(ship.module_path, "str:2")
+        results = [ship.enqueue(order=order) for order in (1, "1", 2, "2")]
+        self.jobs.drain()
+        assert [ship.get_result(result.id).is_finished for result in results] == [False, True, True, False]
+
+    def test_key_without_an_annotation_is_plain_json(self):
+        order = str(uuid4())
+        app.jobs("default").pause_key(pack.module_path, order)
+        result = pack.enqueue(order=order)
+        self.jobs.drain()
+        assert not pack.get_result(result.id).is_finished
 
     def test_conflict_with_another_backend_is_raised_when_that_is_chosen(self):
         with self.assertRaisesMessage(InvalidTaskError, "interruptible"):
