@@ -157,7 +157,7 @@ def _naive_datetime(wall_s: int) -> datetime:
 
 def to_zone_name(zone: str | tzinfo) -> str:
     """Return the name under which a schedule stores a time zone, or raise `InvalidOptionError`."""
-    name = zone.key if isinstance(zone, ZoneInfo) else "UTC" if zone == UTC else zone
+    name = "UTC" if zone == UTC else getattr(zone, "key", zone)
     if not isinstance(name, str):
         raise InvalidOptionError("timezone", zone, f"{_EXPECTED_TIMEZONE}, as a name or a ZoneInfo that has one")
     load_timezone(name)
