@@ -94,7 +94,7 @@ class SyncKeyPauses:
         """Return the schema of a task, or raise `InvalidOptionError` if the task has no keys in this queue."""
         schema = (self.find_schemas([check_task_name(task)])).get(task)
         if schema is None and task not in self._registry.names:
-            expected = "a task with a `Limit` that this process defines, or that a running worker knows"
+            expected = "the full name of a task with a `Limit` that this process or a running worker defines"
             raise InvalidOptionError("task", task, expected, hint=did_you_mean(task, self._registry.names))
         if schema is None or not schema.parts:
             hint = "Pause the whole task or a lane instead."

@@ -14,7 +14,7 @@ import pytest
 
 from echomq import EchoMQ, JobHandle, JobState, Limit, RateLimited, Task, Worker
 from echomq._utils.redaction import REDACTED, Redactor
-from echomq.errors import InvalidOptionError
+from echomq.errors import InvalidOptionError, InvalidTaskError
 from echomq.testing import MemoryApp, memory_app
 from tests.support.cli import CliResult, cli
 from tests.support.servers import RealServer
@@ -256,3 +256,9 @@ async def test_command_learns_the_type_and_the_encryption_from_the_workers(serve
         )
         webhooks.cli("queue resume {key} 42", ECHOMQ_ENCRYPTION_KEYS=KEYS)
         await job.aresult(timeout=WAIT_TIMEOUT_S)
+
+
+def test_task_in_the_place_of_its_name_is_explained(test: MemoryApp) -> None:
+    task: Any = define(test.app, int)
+    with pytest.raises(InvalidTaskError, match=r"Pass `task\.name`"):
+        test.app.jobs("default").pause_key(task, 42)

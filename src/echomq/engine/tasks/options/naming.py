@@ -23,7 +23,8 @@ _MAIN_MODULES: Final = ("__main__", "__mp_main__")
 def check_task_name(name: str) -> str:
     """Return a valid task name, or raise `InvalidTaskError`."""
     if not _is_valid(name):
-        raise InvalidTaskError(str(name), f"the name must be {_RULE}. Set one with `name=`.")
+        advice = "Pass `task.name`, not the task" if hasattr(name, "enqueue") else "Set one with `name=`"
+        raise InvalidTaskError(str(name), f"the name must be {_RULE}. {advice}.")
     return name
 
 
