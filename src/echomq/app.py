@@ -946,8 +946,8 @@ class EchoMQ:
         `ResultNotFoundError`. The search follows a job that was moved to another queue within the last day.
         If the job is moved after the search, the handle raises as `JobHandle` describes.
 
-        The result has the task's return type. `result` raises `DecodeError` if this process has not registered the
-        task, or if the task of a completed job is no longer known, as with `history=False`.
+        The result has the task's return type. If that type is more than plain data, such as a dataclass, `result`
+        raises `DecodeError` unless this process has registered the task.
 
         A running workflow has the state `awaiting_children`, and its progress is the share of its finished nodes. If
         the workflow fails or is cancelled, `result` raises `WorkflowFailedError`.

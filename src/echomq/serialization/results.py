@@ -5,11 +5,15 @@ need to know the writer's encoding.
 
 A value is valid if it decodes to an equivalent value of the annotated type. A tuple is valid for `list`, and a dict
 for a dataclass with the same fields. Bytes are not valid for `str`, because the caller would receive base64.
+
+Some results, such as a dataclass, can only be restored with the task's annotation. A JSON result of that kind ends with
+a *task mark*, so that a reader that has only the job's id can tell the task. See `task_mark`.
 """
 
 import inspect
 import types
 import typing
+import zlib
 from typing import Any, Final
 
 import msgspec
@@ -27,6 +31,9 @@ from echomq.serialization.values import LenientCodec, ValueCodec, Warn, decode_s
 _MSGPACK_PREFIX: Final = b"\xc1"
 _ERROR_PREFIX: Final = b'{"%b":"error",' % TAG_KEY.encode()
 _NUMBER_TYPES: Final = frozenset({int, float})
+_PLAIN_TYPES: Final = (Any, object, None, types.NoneType, bool, int, float, str, list, dict)
+_WHITESPACE: Final = b" \t\n\r"
+_MARK_LENGTH: Final = 16
 
 
 class ResultCodec:
@@ -43,6 +50,7 @@ class ResultCodec:
         "_encode",
         "_encoding",
         "_hint",
+        "_mark",
         "_scalars",
         "_task",
         "_types",
@@ -64,6 +72,7 @@ class ResultCodec:
         self._codecs: dict[Encoding, ValueCodec] = {}
         self.is_untyped = adapt_hint(hint, registry) is Any
         self._scalars = SCALAR_TYPES if self.is_untyped else _scalar_types(hint)
+        self._mark = b"" if encoding != "json" or self.is_untyped or _is_plain(hint) else task_mark(task)
         self.returns_none: bool = hint is types.NoneType
         self.has_warned = False
 
@@ -79,7 +88,7 @@ class ResultCodec:
         if encoded is None:
             self.check_awaited(value)
             try:
-                encoded = self._codec(self._encoding).encode(value, with_tags=is_workflow_node)
+                encoded = self._codec(self._encoding).encode(value, with_tags=is_workflow_node) + self._mark
             except InvalidValueError as error:
                 raise InvalidResultError(self._task, self._describe(value, error)) from error.__cause__
         return encoded if self._encoding == "json" else _MSGPACK_PREFIX + encoded
@@ -135,6 +144,26 @@ class ResultCodec:
         return f"{problem}: {error.describe()}. The job will not be retried. Fix the annotation or the return value."
 
 
+def task_mark(task: str) -> bytes:
+    """Spell the CRC-32 of a task's name in whitespace.
+
+    JSON parsers ignore trailing whitespace. The mark therefore goes wherever the result goes, without another field or
+    command on the server, and readers that know no marks are not affected.
+    """
+    checksum = zlib.crc32(task.encode())
+    return bytes(_WHITESPACE[checksum >> 2 * digit & 3] for digit in range(_MARK_LENGTH))
+
+
+def may_need_annotation(encoded: bytes) -> bool:
+    """Return whether a result could get another type if it is decoded without its task's return annotation."""
+    return encoded[:1] == _MSGPACK_PREFIX or _has_task_mark(encoded)
+
+
+def without_task_mark(encoded: bytes | None) -> bytes | None:
+    """Return a result as people should see it."""
+    return encoded[:-_MARK_LENGTH] if encoded and _has_task_mark(encoded) else encoded
+
+
 def decode_stored_result(encoded: bytes) -> Any:
     """Deserialize a result of any task for display. Raises `DecodeError` if it is too large or invalid."""
     if is_encrypted(encoded):
@@ -171,6 +200,21 @@ def _read_error(encoded: bytes) -> str:
         return f"{msgspec.json.decode(encoded)['value']!s:.1000}"
     except (ValueError, KeyError, RecursionError, msgspec.DecodeError):
         return "returned a value that cannot be encoded"
+
+
+def _has_task_mark(encoded: bytes) -> bool:
+    is_json = encoded[:1] != _MSGPACK_PREFIX
+    return is_json and len(encoded) > _MARK_LENGTH and not encoded[-_MARK_LENGTH:].strip(_WHITESPACE)
+
+
+def _is_plain(hint: object) -> bool:
+    """Return whether an annotation only has types that JSON and the type tags preserve by themselves."""
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    if origin is dict and arguments and arguments[0] not in (str, Any):
+        return False
+    if origin in (list, dict, typing.Union, types.UnionType):
+        return all(map(_is_plain, arguments))
+    return hint in _PLAIN_TYPES
 
 
 def _scalar_types(hint: object) -> frozenset[type]:

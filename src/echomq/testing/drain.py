@@ -66,6 +66,7 @@ from echomq.protocol.records import Token
 from echomq.protocol.retention.calls import retention_policy
 from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.serialization.envelope import encrypt_payload, peek_task_name
+from echomq.serialization.results import without_task_mark
 from echomq.tasks import Task
 from echomq.wiring.attempt import QueueFeatures, create_queue_resources
 
@@ -571,6 +572,7 @@ def _describe_attempt(
     elif outcome is AttemptOutcome.DEAD and is_cancellation(action):
         outcome = AttemptOutcome.CANCELLED
     runs_again = outcome in (AttemptOutcome.RETRIED, AttemptOutcome.DEFERRED)
+    result = action.result if isinstance(action, Completion) and outcome is AttemptOutcome.COMPLETED else None
     return DrainedAttempt(
         job_id=job.job_id,
         queue=job.queue,
@@ -578,7 +580,7 @@ def _describe_attempt(
         task=peek_task_name(job.payload),
         attempt=job.attempt,
         outcome=outcome,
-        result=action.result if isinstance(action, Completion) and outcome is AttemptOutcome.COMPLETED else None,
+        result=without_task_mark(result),
         error=error,
         error_text=action.error if isinstance(action, RetryAction | BuryAction) else None,
         retry_in_ms=action.delay_ms if isinstance(action, RetryAction | DeferAction) and runs_again else None,

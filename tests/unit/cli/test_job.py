@@ -14,6 +14,7 @@ from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.ids import JobId
 from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.records import Token
+from echomq.serialization.results import task_mark
 from tests.support.cli import cli
 from tests.support.output import store_chunks, store_log_lines
 from tests.unit.cli.helpers import (
@@ -100,6 +101,11 @@ def test_show_prints_result_of_completed_job(jobs: Jobs) -> None:
     job_id = completed_job(jobs, b"\xff\x00")
     data = cli(f"job show mail {job_id} --json").data
     assert (data["state"], data["result"], data["result_base64"], data["attempts"]) == ("completed", None, "/wA=", 1)
+
+
+def test_show_prints_result_without_its_task_mark(jobs: Jobs) -> None:
+    job_id = completed_job(jobs, b"[1]" + task_mark("count"))
+    assert cli(f"job show mail {job_id} --json").data["result"] == "[1]"
 
 
 def test_show_prints_due_time_or_lease_expiry(jobs: Jobs) -> None:

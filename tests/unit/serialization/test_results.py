@@ -12,7 +12,7 @@ from msgspec import Meta
 from echomq.errors import DecodeError, InvalidResultError
 from echomq.serialization import results
 from echomq.serialization.codecs import Encoding
-from echomq.serialization.results import ResultCodec
+from echomq.serialization.results import ResultCodec, task_mark
 from echomq.serialization.tags import TypeRegistry
 from tests.unit.engine.tasks.helpers import make_app
 
@@ -35,13 +35,18 @@ def test_round_trip(encoding: Encoding, hint: Any, value: Any) -> None:
     assert codec.decode(codec.encode(value)) == value
 
 
+def test_task_mark_is_the_checksum_of_the_name_in_whitespace() -> None:
+    digits = task_mark("123456789").translate(bytes.maketrans(b" \t\n\r", b"0123"))
+    assert int(digits[::-1], 4) == 0xCBF43926  # The check value of CRC-32.
+
+
 def test_decode_detects_the_encoding() -> None:
     json, msgpack = (
         ResultCodec("bill", Bill, "json", TypeRegistry()),
         ResultCodec("bill", Bill, "msgpack", TypeRegistry()),
     )
 
-    assert json.encode(Bill(3)) == b'{"total":3}'
+    assert json.encode(Bill(3)) == b'{"total":3}' + task_mark("bill")
     assert msgpack.encode(Bill(3)) == b"\xc1\x81\xa5total\x03"
     assert json.decode(msgpack.encode(Bill(3))) == msgpack.decode(json.encode(Bill(3))) == Bill(3)
 

@@ -8,8 +8,10 @@ from echomq.engine.tasks.handle import JobHandle, unguarded
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
 from echomq.errors import DecodeError, UsageError
+from echomq.features.task_api.registry import MutableTaskRegistry
 from echomq.features.workflows.handle import WorkflowHandle, workflow_status
 from echomq.protocol.workflows.records import WorkflowInfo, WorkflowState
+from echomq.serialization.results import may_need_annotation, task_mark
 
 UNKNOWN_TASK: Final = "unknown"
 """Stands for the name of a task that has not been found."""
@@ -41,7 +43,7 @@ class LookupHandle(JobHandle[Any], frozen=True, eq=False):
         """Deserialize a stored result. Raises `UsageError` until a request has found the job."""
         if not isinstance(target := self._require_target(), JobHandle):
             raise UsageError(f"{self.job_id} is a workflow, whose result only `result()` can decode")
-        return check_converted(target, target.decode(result))
+        return target.decode(result)
 
     def __eq__(self, other: object) -> bool:
         return self.job_id == unguarded(other).job_id if isinstance(other, JobHandle) else NotImplemented
@@ -58,15 +60,24 @@ class LookupHandle(JobHandle[Any], frozen=True, eq=False):
         return self.targets[-1]
 
 
-def check_converted(job: JobHandle[Any], result: object) -> object:
-    """Return a job's result. Raise `DecodeError` if its task is not known, because it may then have the wrong type."""
-    if result is None or not job.definition.is_reference:
-        return result
-    if (name := job.definition.name) == UNKNOWN_TASK:
-        reason = f"the history does not say which task job {job.job_id} belongs to. Open it with `task.handle(job_id)`"
-        raise DecodeError(None, reason, kind="result")
-    reason = "the task is not registered. Import its module, or use `app.task_by_name(name).handle(job_id)`"
-    raise DecodeError(name, reason, kind="result")
+class UnregisteredHandle(JobHandle[Any], frozen=True, eq=False, kw_only=True):
+    """The handle of a job whose task is not recorded or not registered. Its result never gets another type."""
+
+    registry: MutableTaskRegistry
+
+    def decode(self, result: bytes) -> Any:
+        """Deserialize a result. If that needs a return annotation, the result's task mark selects the task."""
+        if not may_need_annotation(result):
+            return self.definition.schema.results.decode(result)
+        for task in self.registry:
+            if result.endswith(tuple(map(task_mark, task.definition.names))):
+                return task.definition.schema.results.decode(result)
+        name = self.definition.name
+        reason = (
+            f"job {self.job_id} needs the return type of its task, which is not registered or not recorded. Import the"
+            " task's module, or open the job with `task.handle(job_id)` or `app.task_by_name(name).handle(job_id)`"
+        )
+        raise DecodeError(None if name == UNKNOWN_TASK else name, reason, kind="result")
 
 
 def status_of_workflow(info: WorkflowInfo) -> JobStatus:

@@ -13,7 +13,7 @@ from echomq.engine.tasks.status import JobEvent, JobStatus
 from echomq.errors import ResultNotFoundError, WorkflowNotFoundError
 from echomq.features.events.job_stream import StreamState
 from echomq.features.lookup.finder_aio import AsyncFinder, FoundJob, UnsentWork
-from echomq.features.lookup.handle import UNKNOWN_TASK, LookupHandle, Target, check_converted, status_of_workflow
+from echomq.features.lookup.handle import UNKNOWN_TASK, LookupHandle, Target, UnregisteredHandle, status_of_workflow
 from echomq.features.task_api.registry import MutableTaskRegistry
 from echomq.features.transactions.aio import find_or_send
 from echomq.features.transactions.deferred import RowOutcome
@@ -72,19 +72,21 @@ class AsyncLookupRequests:
         return found and self._backend.workflow_backend.handle(job_id, found.queue)
 
     async def _open_job(self, job: FoundJob) -> JobHandle[Any]:
-        if job.task is not None and self._registry.find(job.task) is None:
+        if job.task is None or self._registry.find(job.task) is None:
             await AsyncWaits.for_call(self._registry.load)  # A web process does not import the discovered modules.
+        # With `is_new`, the requests trust the task and the queue instead of checking both again.
         if job.task is not None and (task := self._registry.find(job.task)):
             definition = task.definition.on_queue(job.queue)
-        else:
-            definition = self._registry.reference(job.task or UNKNOWN_TASK, queue=job.queue, version=1)
-        # With `is_new`, the requests trust the task and the queue instead of checking both again.
-        return JobHandle(job.job_id, definition, is_new=True, backend=self._backend, routed_to=job.shard)
+            return JobHandle(job.job_id, definition, is_new=True, backend=self._backend, routed_to=job.shard)
+        reference = self._registry.reference(job.task or UNKNOWN_TASK, queue=job.queue, version=1)
+        return UnregisteredHandle(
+            job.job_id, reference, is_new=True, backend=self._backend, routed_to=job.shard, registry=self._registry
+        )
 
     async def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
         """Wait for the result."""
         if isinstance(target := await self.find(handle), JobHandle):
-            return check_converted(target, await self._backend.aio.result(target, timeout_ms))
+            return await self._backend.aio.result(target, timeout_ms)
         if target is not None:
             with suppress(WorkflowNotFoundError):
                 return await target.backend.aio.result(target, timeout_ms)

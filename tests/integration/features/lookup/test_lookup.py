@@ -31,8 +31,8 @@ class Invoice:
     text: str
 
 
-def define_bill(app: EchoMQ, queue: str = "default") -> Task[..., Invoice]:
-    @app.task(name="bill", queue=queue)
+def define_bill(app: EchoMQ, queue: str = "default", **options: Any) -> Task[..., Invoice]:
+    @app.task(name="bill", queue=queue, **options)
     async def bill(size: int) -> Invoice:
         return Invoice("x" * size)
 
@@ -76,11 +76,39 @@ def test_round_trips_do_not_grow_with_the_queues(server: RealServer, queue: str)
     assert count_round_trips(50) == count_round_trips(3) > [0, 0]
 
 
-def test_result_keeps_its_type_after_a_busy_queue_has_pushed_the_job_out_of_the_history(
-    server: RealServer, queue: str
-) -> None:
+@pytest.mark.parametrize("keys", [None, KEYS])
+def test_result_that_neither_the_history_nor_the_index_lists(server: RealServer, queue: str, keys: str | None) -> None:
+    with closing(EchoMQ(server.url, retention={queue: {"history_jobs": 1}}, encryption_keys=keys)) as app:
+        first, _ = define_bill(app, queue).enqueue_many([(1,), (2,)])
+        for _ in range(2):  # These workers store too little to index it.
+            Worker(app, [queue], max_jobs=1).run()
+        record = app.history().get(first.job_id)
+        assert (record and record.task) is None
+
+        with closing(EchoMQ(server.url, encryption_keys=keys)) as web:
+            with pytest.raises(DecodeError, match="not registered"):
+                web.handle(first.job_id).result(0)
+            web.task(name="renamed", aliases=["bill"])(app.registry.get("bill").definition.function)
+            assert web.handle(first.job_id).result(0) == Invoice("x")
+
+
+def test_plain_result_needs_no_import(server: RealServer, queue: str) -> None:
+    with closing(EchoMQ(server.url)) as producer, closing(EchoMQ(server.url)) as web:
+
+        @producer.task(queue=queue)
+        async def count() -> dict[str, list[int]]:
+            return {"rows": [1]}
+
+        job_id = count.enqueue().job_id
+        early = web.handle(job_id)
+        assert early.status().state == "pending"
+        Worker(producer, [queue], max_jobs=1).run()
+        assert early.result(0) == web.handle(job_id).result(0) == {"rows": [1]}
+
+
+def test_index_names_the_task_of_a_result_without_a_mark(server: RealServer, queue: str) -> None:
     with closing(EchoMQ(server.url, retention={queue: {"history_jobs": 1}})) as app:
-        bill = define_bill(app, queue)
+        bill = define_bill(app, queue, encoding="msgpack")
         first = bill.enqueue(20_000)
         Worker(app, [queue], max_jobs=1).run()
         second = bill.enqueue(1)

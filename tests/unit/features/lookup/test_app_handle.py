@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -42,7 +44,7 @@ def approve(ctx: Context) -> None:
     ctx.wait_for_signal("approved", timeout=60)
 
 
-@app.task(history=False)
+@app.task(history=False, encoding="msgpack")
 def unrecorded() -> Report:
     return Report(1)
 
@@ -133,7 +135,43 @@ def test_id_has_to_be_a_string() -> None:
         app.handle(build.enqueue(1))  # type: ignore[arg-type]
 
 
-def test_result_of_an_unidentified_task_is_not_returned_with_another_type(test: MemoryApp, call: Call) -> None:
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Report, Report(1)),
+        (list[Report], [Report(1)]),
+        (Report | None, None),
+        (dict[str, int], {"pages": 1}),
+        (dict[int, str], {1: "a"}),
+        (dict, {"day": date(2030, 1, 1)}),
+        (Any, (1, Decimal("0.10"))),
+        (tuple[int, int], (1, 2)),
+        (date, date(2030, 1, 1)),
+        (str, "2030-01-01" + " " * 20),
+        (int, 7),
+    ],
+)
+def test_result_keeps_its_type_without_the_history(hint: object, value: object) -> None:
+    def produce() -> object:
+        return value
+
+    produce.__annotations__["return"] = hint
+    other = EchoMQ()
+    other.task(name="similar")(unrecorded.definition.function)
+    task = other.task(history=False)(produce)
+    with memory_app(other) as test:
+        job_id = task.enqueue().job_id
+        test.drain()
+
+        assert repr(other.handle(job_id).result(0)) == repr(asyncio.run(other.handle(job_id).aresult(0))) == repr(value)
+
+
+def test_report_of_a_drain_has_no_task_mark(test: MemoryApp) -> None:
+    build.enqueue(3)
+    assert [attempt.result for attempt in test.drain().for_task(build)] == [b'{"pages":3}']
+
+
+def test_unidentified_msgpack_result_is_not_returned_with_another_type(test: MemoryApp, call: Call) -> None:
     job_id = unrecorded.enqueue().job_id
     early = app.handle(job_id)
     early.status()

@@ -36,6 +36,7 @@ from echomq.features.steps.timeline import TimelineEntry, describe_journal
 from echomq.protocol import Gone
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
+from echomq.serialization.results import without_task_mark
 from echomq.serialization.secrets import redactor_for
 from echomq.tasks import JobRecord
 
@@ -80,7 +81,7 @@ def show(
                 "lane": found.lane,
                 "completed_at": format_datetime(found.finished_at),
                 **payload,
-                **value_fields("result", found.result, found.task, redactor),
+                **value_fields("result", without_task_mark(found.result), found.task, redactor),
             }
         elif isinstance(job := app.jobs(queue).get_job(job_id), StoredJob):
             if has_due_time(found):
