@@ -3,8 +3,8 @@
 Each step of the search asks many queues in one round trip, so the number of round trips does not depend on the number
 of queues. The steps go from the most likely place to the least likely place.
 
-A stored result does not name its task, and the name decides how the result is decoded. The name of a completed job's
-task therefore comes from the history, or else from the index of results that workers keep for the memory budget.
+The name of a completed job's task comes from the history, or else from the index of results that workers keep for the
+memory budget. If neither has the job, only the result's task mark is left, which `UnregisteredHandle` reads.
 """
 
 from collections.abc import Callable, Iterable, Sequence
