@@ -1,7 +1,7 @@
 -- A gate must not keep room for a job whose lane cannot start it, because the other lanes could use that room.
 -- open_gates therefore unblocks such a job without a reservation. The job is then on *standby*: it waits in its lane,
--- whose own limits decide when it is claimed. Until the job asks the gate again, its lane has no turns, and so costs the
--- gate no work. The sorted set `standby` scores these jobs by their bands. See docs/protocol/gates.md.
+-- whose own limits decide when it is claimed. Until the job asks the gate again, its lane has no turns, and so costs
+-- the gate no work. The sorted set `standby` scores these jobs by their bands. See docs/protocol/gates.md.
 --@use add_waiting
 --@use band_of
 --@use end_standby
@@ -38,11 +38,30 @@ local function can_lane_start(lane, job, ahead, start_at, now)
   return has_slot and (not throttle or throttle.left > ahead or gets_next_permit)
 end
 
--- Return whether a lane is blocked at a gate at which another lane may have a reservation.
-local function do_lanes_compete(base, gate)
+-- Count a reservation against what the job's lane can start, or return false if the lane could not use it. Only the
+-- head of an ordered gate may start, so its reservation is in no job's way.
+local function book_lane_start(gate, job, lane, start_at, now)
+  if not lane or gate.is_ordered or gate.has_no_rule then
+    return true
+  end
+  local ahead = gate.reserved_by_lane[lane] or 0
+  if not can_lane_start(lane, job, ahead, math.max(start_at, now), now) then
+    return false
+  end
+  gate.reserved_by_lane[lane] = ahead + 1
+  return true
+end
+
+-- Return whether a blocked job may be waiting behind the reservation of another lane.
+local function waits_for_other_lane(base, gate)
+  if not gate.has_waiting or gate.reserved == 0 or gate.is_ordered then
+    return false
+  end
   local first_score = redis.call('ZRANGE', gate.waiting, 0, 0, 'WITHSCORES')[2]
-  if not first_score or redis.call('EXISTS', gate.share) == 1 then
-    return first_score
+  if not first_score then
+    return false
+  elseif redis.call('EXISTS', gate.share) == 1 then -- Several lanes take turns.
+    return true
   end
   local holder = redis.call('ZRANGE', gate.holders, -1, -1)[1]
   local group = holder and read_fields(base .. 'job:' .. holder, 'group').group
@@ -61,9 +80,9 @@ local function check_standbys(base, gate, now)
   if count == 0 then
     return false
   end
-  local first = tonumber(string.sub(redis.sha1hex(format_int(now)), 1, 7), 16)
-    % math.ceil(count / STANDBY_CHECKS)
-    * STANDBY_CHECKS
+  local random = tonumber(string.sub(redis.sha1hex(format_int(now)), 1, 7), 16)
+  local page = random % math.ceil(count / STANDBY_CHECKS)
+  local first = page * STANDBY_CHECKS
   for _, id in ipairs(redis.call('ZRANGE', gate.standby, first, first + STANDBY_CHECKS - 1)) do
     local job = read_fields(base .. 'job:' .. id, 'state', 'attempts', 'wait')
     local is_scheduled = job.state == 'scheduled' and read_wait(job) == 'unblocked'

@@ -4,10 +4,10 @@
 -- `sweep_gates` and `admit` call it. It returns the reply of `advance_gates`.
 --
 -- An unblocked job gets a *reservation*, which keeps a slot free for the few seconds in which a worker can claim the
--- job. It gets none if its lane cannot start it (see begin_standby), or if the gate's *rule*, its stored limit, has been deleted. A
--- gate's *holders* are its running jobs and its reservations. `gate.expiries` maps each holder to the end of its
--- reservation, or to 0 if it runs. An ordered gate has a *line* of jobs, of which only the first, the *head*, may
--- start. A *quota* limits the jobs, or their total cost, in a period. load_gate describes all fields of a gate.
+-- job. It gets none if its lane cannot start it (see begin_standby), or if the gate's *rule*, its stored limit, has
+-- been deleted. A gate's *holders* are its running jobs and its reservations. `gate.expiries` maps each holder to the
+-- end of its reservation, or to 0 if it runs. An ordered gate has a *line* of jobs, of which only the first, the
+-- *head*, may start. A *quota* limits the jobs, or their total cost, in a period. load_gate describes a gate's fields.
 --
 -- `ended` maps a gate to its ended attempts, with the arguments of `advance_gates`. Call check_gate_keys and load
 -- the gates before the first write. At most 1000 entries of `waiting` are examined.
@@ -71,18 +71,6 @@ local function open_gates(base, gates, ended, now)
     released = released + 1
   end
 
-  -- Return whether a job's lane keeps the job from using a reservation. If not, count the reservation for that lane.
-  -- Only the head of an ordered gate may start, so its reservation is in no job's way.
-  local function is_held_by_lane(gate, job, lane, start_at)
-    if not lane or gate.is_ordered or gate.has_no_rule then
-      return false
-    end
-    local ahead = gate.reserved_by_lane[lane] or 0
-    local can_start = can_lane_start(lane, job, ahead, math.max(start_at, now), now)
-    gate.reserved_by_lane[lane] = ahead + (can_start and 1 or 0)
-    return not can_start
-  end
-
   -- A lane may have been paused or reached a limit since its job was unblocked. Take such reservations back.
   local function revoke_reservations(gate)
     local kept = 0
@@ -93,7 +81,7 @@ local function open_gates(base, gates, ended, now)
       local job = gate.expiries[id] and read_job(id)
       local lane = job and job.group and try_load_lane(base, job.group)
       local start_at = lane and gate.expiries[id] - RESERVATION_MS
-      if lane and is_held_by_lane(gate, job, lane, start_at) then
+      if not book_lane_start(gate, job, lane, start_at, now) then
         forget_holder(gate, id)
         call('ZREM', gate.holders, id)
         local reason, blocker = read_wait(job)
@@ -121,7 +109,7 @@ local function open_gates(base, gates, ended, now)
     end
     local lane = job.group and try_load_lane(base, job.group) or nil
     set_wait(job_key, job.attempts, 'unblocked', gate.name)
-    local is_held = is_held_by_lane(gate, job, lane, start_at)
+    local is_held = not book_lane_start(gate, job, lane, start_at, now)
     -- Only reservations move if the rate is raised, so a job on standby must not be scheduled for a distant start.
     local is_early = start_at > now and not (is_held and is_distant(start_at, now))
     if is_early or (job.group and not lane) then -- The job of a corrupt lane waits until `promote` can move it.
@@ -140,13 +128,17 @@ local function open_gates(base, gates, ended, now)
 
   -- Return how many more jobs may be unblocked. A gate without a rule always has room for another job.
   local function room(gate)
-    if gate.is_key_paused then
+    if gate.is_paused or gate.is_key_paused then
       return 0
     elseif gate.has_no_rule then
       return 1
+    elseif gate.probe then
+      return 0
     end
-    local slots = gate.is_paused and 0 or (gate.concurrency or 1000) - gate.running
-    slots = gate.pause and math.min(slots, gate.probe and 0 or 1) or slots -- After a pause, one job tries first.
+    local slots = (gate.concurrency or 1000) - gate.running
+    if gate.pause then -- After a pause, one job tries first.
+      slots = math.min(slots, 1)
+    end
     slots = gate.quotas and math.min(slots, MAX_QUOTA_RESERVATIONS) or slots
     -- If the rate limit has no permit left, one job is still unblocked, and scheduled for the next permit.
     return math.min(slots, gate.throttle and math.max(gate.throttle.left, 1) or slots) - gate.reserved
@@ -238,7 +230,7 @@ local function open_gates(base, gates, ended, now)
         time = math.max(runs_at, now) + RESERVATION_MS
       end
     end
-    local checks_lanes = gate.has_waiting and gate.reserved > 0 and not gate.is_ordered and do_lanes_compete(base, gate)
+    local checks_lanes = waits_for_other_lane(base, gate)
     for id, expiry in pairs(gate.expiries) do
       if expiry > now and expiry <= now + SOON_MS then
         local lane_check_at = checks_lanes and math.max(expiry - RESERVATION_MS, now) + LANE_CHECK_MS
