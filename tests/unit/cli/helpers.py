@@ -116,7 +116,7 @@ class FakeApp:
         )
 
     def history(self) -> History:
-        return History(self.jobs, self.jobs, lambda: self.inspector().queues(), tuple)
+        return History(self, self.jobs, self.jobs, lambda: self.inspector().queues(), tuple)
 
     def _bulk_runner(self) -> SyncBulkRunner:
         return SyncBulkRunner(
