@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from echomq import Context, EchoMQ, Worker
+from echomq import Context, EchoMQ, Limit, Worker
 from echomq.app import state_of
 from echomq.errors import QueueFullError
 from echomq.features.queue_clients.advance_aio import AsyncFlowAdvancer
@@ -117,7 +117,7 @@ class Tour:
         """Return the class, the method name and a summary of the return value for each call."""
         async with asyncio.timeout(WAIT_TIMEOUT_S), self._app:
             assert await self.app.is_ready(WAIT_TIMEOUT_S)
-            for part in (self._attempts, self._management, self._lanes, self._schedules, self._tasks):
+            for part in (self._attempts, self._management, self._lanes, self._keys, self._schedules, self._tasks):
                 await part()
                 await self.jobs.counts()
                 await self._obliterate()
@@ -279,6 +279,16 @@ class Tour:
         for call in (lanes.get, lanes.depth, lanes.reap, lanes.purge):
             await call("red")
         await lanes.resume("blue")
+
+    async def _keys(self) -> None:
+        @self._app.task(name="deliver", queue=self._queue, limit=Limit(concurrency=1, key="endpoint"))
+        def deliver(endpoint: int) -> None: ...
+
+        jobs = self.jobs
+        first, second = [await jobs.pause_key("deliver", endpoint) for endpoint in (1, 2)]
+        assert {key.key_id for key in (await jobs.get_paused_keys()).keys} == {first.key_id, second.key_id}
+        assert await jobs.resume_key("deliver", 1)
+        assert await jobs.resume_key_by_id(second.key_id)
 
     async def _schedules(self) -> None:
         schedules = self.schedules
