@@ -152,6 +152,14 @@ def test_pages_cover_every_shard_in_order(per_lane: bool) -> None:
         assert run(test, *waiting) == [JobState.COMPLETED] * 9
 
 
+def test_annotation_that_is_not_enforced_settles_ambiguous_text(test: MemoryApp) -> None:
+    @test.app.task(name="deliver", limit=Limit(concurrency=2, key="target"), on_type_mismatch="warn")
+    def deliver(target: int) -> None: ...
+
+    keys = [test.app.jobs("default").pause_key("deliver", text).key for text in ("42", "str:42", "acme")]
+    assert keys == [{"target": 42}, {"target": "42"}, {"target": "acme"}]
+
+
 def test_keys_are_redacted_for_display_and_absent_from_the_audit_log(test: MemoryApp) -> None:
     deliver, jobs = define(test.app, Order, key="target.email"), test.app.jobs("default")
     key_id = jobs.pause_key("deliver", "ann@example.com").key_id
