@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from tests.simulator import actions
 from tests.simulator.application import FINAL_LOOKUP_ERROR, OUTCOMES, STEPS
+from tests.simulator.backlogs import plan_backlogs
 from tests.simulator.contention import plan_contention
 from tests.simulator.failovers import plan_failovers
 from tests.simulator.jumps import plan_faults, plan_jump
@@ -198,6 +199,8 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
         plan = _plan_programs(seed)
     elif seed % 20 == 7:
         plan = plan_stops(seed)
+    elif seed % 10 == 1:
+        plan = plan_backlogs(seed)
     else:
         plan = plan_contention(seed) if seed % 10 == 5 else _Generator(seed).plan()
     _add_reruns_from_steps(plan, Random(f"reruns {seed}"))

@@ -22,6 +22,7 @@ from tests.simulator.checks.facts import (
     delay,
     is_debounced,
     option,
+    overlaps,
     parse_rate,
     quotas,
     unique_key,
@@ -67,19 +68,30 @@ def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
             is_postponed = stay.wait == "hooks" or (stay.wait == "follow" and stay is not job.stays[0])
             if not (stay.token or is_postponed) and stay.due > (due := _due(facts, job, stay)) + TICK:
                 yield f"{job} is scheduled for {stay.due} instead of {due:.3f}"
-    yield from (message for seconds, message in _needless_waits(facts) if seconds > _POLL)
+    for job, periods in _needless_waits(facts):
+        if sum(end - start for start, end in periods) > _POLL:
+            yield _describe_wait(job, periods)
 
 
 def ready_jobs_need_no_poll(facts: Facts) -> Iterator[str]:
     """A worker is woken for a job that is due. Up to 1% of the seeds may break this. Limit: late starts."""
-    yield from (message for seconds, message in _needless_waits(facts) if _MAX_IDLE < seconds <= _POLL)
+    for job, periods in _needless_waits(facts):
+        if any(_MAX_IDLE < end - start <= _POLL for start, end in periods):
+            yield _describe_wait(job, periods)
+
+
+def _describe_wait(job: Job, periods: list[Period]) -> str:
+    return f"{job} waited {', '.join(f'from {start:.3f} to {end:.3f}' for start, end in periods)} for no reason"
 
 
 @lru_cache(maxsize=1)
-def _needless_waits(facts: Facts) -> list[tuple[float, str]]:
-    """Return the length and a description of each period in which a job has waited without a reason."""
+def _needless_waits(facts: Facts) -> list[tuple[Job, list[Period]]]:
+    """Return the periods in which a job has waited without a reason, grouped by the run that precedes them.
+
+    They have to be added up, because each start under a limit that is mostly idle gives the other jobs a brief reason.
+    """
     faults, busy = list(_faults(facts)), {queue: list(_busy_workers(facts, queue)) for queue in facts.plan.queues}
-    waits = []
+    waits = defaultdict[tuple[Job, Run | None], list[Period]](list)
     for job in (job for job in facts.jobs.values() if job.stays):
         attempts = [(run.start, run.end + _wait_for_branches(facts, run)) for run in job.runs]
         reasons = [*faults, *attempts, *_absences(facts, job)]
@@ -87,8 +99,9 @@ def _needless_waits(facts: Facts) -> list[tuple[float, str]]:
             reasons += within(stay.start, stay.end, _reasons(facts, job, stay, busy[stay.queue]))
         until = max([min(job.stays[-1].end, facts.snapshots[-1].start), *(run.start for run in job.runs)])
         for start, end in gaps(min(_node_due(facts, job), job.arrived_at), until, reasons):
-            waits.append((end - start, f"{job} waited from {start:.3f} to {end:.3f} for no reason"))
-    return waits
+            if end - start > TRANSIT:
+                waits[job, job.last_run(start)].append((start, end))
+    return [(job, periods) for (job, _), periods in waits.items()]
 
 
 def _reasons(facts: Facts, job: Job, stay: Stay, busy: list[Period]) -> Iterator[Period]:
@@ -101,7 +114,9 @@ def _reasons(facts: Facts, job: Job, stay: Stay, busy: list[Period]) -> Iterator
         case "active":
             yield from _held_by_worker(facts, job, stay)
         case _ if stay.gate:
-            yield from _task_limits(facts, job, stay)
+            yield from (*busy, *_queue_limits(facts, stay))
+            yield from _operator_limits(facts, job.origin.call.task, stay.queue, stay.shard)
+            yield from _declared_limits(facts, job, stay) if ":" in stay.gate else ()
         case _ if stay.wait == "hooks":
             yield stay.start, stay.start + _SWEEP  # Limit: periodic checks.
             if facts.worker_faults(stay.start, stay.start + TRANSIT):
@@ -304,48 +319,62 @@ def _held_by_worker(facts: Facts, job: Job, claim: Stay) -> Iterator[Period]:
         yield from ((run.start, run.end) for run in facts.runs if run.worker == claim.process)
 
 
-# Limits
+# Limits. What they allow follows from the jobs that have started, and never from the server's reservations or permits.
 
 
-def _queue_limits(facts: Facts, stay: Stay) -> Iterator[Period]:
-    """Yield when a job's queue or lane was paused or at a limit."""
-    for run in facts.runs:
-        if facts.has_paused(run) and run.queue == stay.queue and run.lane in (None, stay.lane):
-            yield run.end, run.end + PAUSE
-    settings = [setting for setting in facts.settings if setting.covers(stay.queue, stay.lane, None)]
+def _queue_limits(facts: Facts, stay: Stay) -> list[Period]:
+    """Return when a job's queue or lane was paused or at a limit."""
+    return _closed_periods(facts, stay.queue, stay.shard, stay.lane, stay if stay.state == "active" else None)
+
+
+@lru_cache(maxsize=256)
+def _closed_periods(facts: Facts, queue: str, shard: str, lane: str | None, own_claim: Stay | None) -> list[Period]:
+    pausing = [run for run in facts.runs if facts.has_paused(run) and run.queue == queue and run.lane in (None, lane)]
+    closed = [(run.end, run.end + PAUSE) for run in pausing]
+    settings = [setting for setting in facts.settings if setting.covers(queue, lane, None)]
     for setting in settings:
-        others = [each for each in facts.claims if each.shard == stay.shard and each is not stay]
-        others = [each for each in others if not setting.lane or each.lane == stay.lane]
+        others = [each for each in facts.claims if each.shard == shard and each is not own_claim]
+        others = [each for each in others if not setting.lane or each.lane == lane]
         periods = list(_exhausted(facts, {setting.name: setting.value}, others, facts.shares(setting)))
-        own = [(each.start, each.end) for each in settings if (each.name, each.lane) == (setting.name, stay.lane)]
+        own = [(each.start, each.end) for each in settings if (each.name, each.lane) == (setting.name, lane)]
         for start, end in gaps(setting.start, setting.end, own if setting.lane == "*" else []):
-            yield from within(start, end, periods)
+            closed += within(start, end, periods)
+    return closed
 
 
-def _task_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
-    """Yield when the limit at which a job waits had no room for it."""
-    task = job.origin.call.task
-    if ":" in stay.gate:
-        gates = _gates(facts, job, stay)
-        rivals = [other for other in facts.jobs.values() if _gates(facts, other, stay) & gates]
-        for other in rivals:  # A worker does not advance a limit that it lacks. Limit: changed rules.
-            yield from ((end, end + RESERVATION + _SWEEP) for end in _ends_under_another_rule(facts, other))
-        for limit, start, end in facts.declared_limits(task):
-            yield from within(start, end, _exhausted(facts, limit, _holders(rivals, stay)))
-            yield from within(start, end, _used_quotas(facts, job, stay, limit, _holders(rivals, stay)))
-            if "ordered" in limit:
-                yield from within(start, end, _earlier_in_line(facts, job, rivals, limit))
-            if not limit or limit.get("name", task) != stay.gate.partition(":")[0]:  # Limit: changed rules.
-                yield start, facts.deployed_by(start) + _REMOVED_LIMIT + _SWEEP
-    else:
-        rivals = [other for other in facts.jobs.values() if other.origin.call.task == task]
-        for setting in facts.settings:
-            if setting.task and setting.covers(stay.queue, None, task):
-                rule = {setting.name: setting.value}
-                periods = _exhausted(facts, rule, _holders(rivals, stay), facts.shares(setting))
-                yield from within(setting.start, setting.end, periods)
-    for other in rivals:  # Limit: periodic checks.
-        yield from ((action.start, action.end + _SWEEP) for action in other.underwent((*DELETIONS, *MOVES)))
+def _declared_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
+    """Yield when the limit in the code of a job's task had no room for the job."""
+    task, gates = job.origin.call.task, _gates(facts, job, stay)
+    rivals = [other for other in facts.jobs.values() if _gates(facts, other, stay) & gates]
+    claims = _claims(rivals, stay.shard)
+    for other in rivals:  # A worker does not advance a limit that it lacks. Limit: changed rules.
+        yield from ((end, end + RESERVATION + _SWEEP) for end in _ends_under_another_rule(facts, other))
+    for limit, start, end in facts.declared_limits(task):
+        yield from within(start, end, _exhausted(facts, limit, claims))
+        yield from within(start, end, _used_quotas(facts, job, stay, limit, claims))
+        if "cost" in limit:
+            yield from within(start, end, _turns_of_costly_jobs(facts, stay, rivals, limit))
+        if "ordered" in limit:
+            yield from within(start, end, _earlier_in_line(facts, job, rivals, limit))
+        if not limit or limit.get("name", task) != stay.gate.partition(":")[0]:  # Limit: changed rules.
+            yield start, facts.deployed_by(start) + _REMOVED_LIMIT + _SWEEP
+    yield from _sweeps(rivals)
+
+
+@lru_cache(maxsize=16)
+def _operator_limits(facts: Facts, task: str, queue: str, shard: str) -> list[Period]:
+    """Return when a task was paused, or at a limit that an operator had set."""
+    rivals, closed = [job for job in facts.jobs.values() if job.origin.call.task == task], list[Period]()
+    for setting in facts.settings:
+        if setting.task and setting.covers(queue, None, task):
+            periods = _exhausted(facts, {setting.name: setting.value}, _claims(rivals, shard), facts.shares(setting))
+            closed += within(setting.start, setting.end, [*periods, *_sweeps(rivals)])
+    return closed
+
+
+def _sweeps(rivals: list[Job]) -> Iterator[Period]:
+    """Yield when an operator had just deleted or moved a job of the same limit. Limit: periodic checks."""
+    return ((each.start, each.end + _SWEEP) for job in rivals for each in job.underwent((*DELETIONS, *MOVES)))
 
 
 def _ends_under_another_rule(facts: Facts, job: Job) -> Iterator[float]:
@@ -373,42 +402,23 @@ def _gates(facts: Facts, job: Job, waiting: Stay) -> set[object]:
     }
 
 
-def _holders(rivals: list[Job], waiting: Stay) -> list[Stay]:
-    """Return the stays in which jobs have a slot of a limit, or a reservation for one."""
-    return [
-        stay
-        for job in rivals
-        for stay in job.stays
-        if stay.shard == waiting.shard and stay is not waiting
-        # A job that has passed its declared limit keeps that slot while it waits at an operator's.
-        if stay.state == "active"
-        or stay.wait == "unblocked"
-        or (":" in waiting.gate and stay.gate and ":" not in stay.gate)
-    ]
+def _claims(jobs: list[Job], shard: str) -> list[Stay]:
+    return [stay for job in jobs for stay in job.stays if stay.shard == shard and stay.state == "active"]
 
 
-def _exhausted(facts: Facts, rule: Options, holders: list[Stay], shares: int = 1) -> Iterator[Period]:
-    """Yield when a rule left no room beside these claims and reservations."""
-    claims = [stay for stay in holders if stay.state == "active"]
-    reservations = [
-        (stay.start, stay.end if stay.state == "blocked" else min(stay.end, stay.start + RESERVATION + _SWEEP))
-        for stay in holders
-        if stay.state != "active"
-    ]
+def _exhausted(facts: Facts, rule: Options, claims: list[Stay], shares: int = 1) -> Iterator[Period]:
+    """Yield when a rule left no room beside these claims. One that ends with its job blocked has used nothing."""
+    claims = [claim for claim in claims if claim.ended_by != "block"]
     if "paused" in rule:
         yield 0, inf
     if capacity := rule.get("concurrency", "ordered" in rule):
-        yield from crowded([*reservations, *((each.start, each.end) for each in claims)], max(capacity // shares, 1))
-    if "rate" in rule:
-        # A claim uses a token unless the job is blocked, and a late start takes another. Limit: claimed jobs.
-        times = [claim.start for claim in claims if claim.ended_by != "block"]
-        times += [run.start for run in facts.runs if facts.claim_of(run) in claims]
-        yield from ((time, time + shares / parse_rate(rule["rate"])[0]) for time in times)
-    if "rate" in rule or quotas(rule):
-        yield from reservations
+        yield from crowded([(claim.start, claim.end) for claim in claims], max(capacity // shares, 1))
+    if "rate" in rule:  # A claim uses a permit, and a late start takes another. Limit: claimed jobs.
+        runs = [run for run in facts.runs if facts.claim_of(run) in claims]
+        yield from ((each.start, each.start + shares / parse_rate(rule["rate"])[0]) for each in (*claims, *runs))
 
 
-def _used_quotas(facts: Facts, job: Job, waiting: Stay, limit: Options, holders: list[Stay]) -> Iterator[Period]:
+def _used_quotas(facts: Facts, job: Job, waiting: Stay, limit: Options, claims: list[Stay]) -> Iterator[Period]:
     """Yield when a quota had no room for a job. Only the claims that were not blocked have been charged."""
 
     def cost(job: Job) -> int:
@@ -416,17 +426,23 @@ def _used_quotas(facts: Facts, job: Job, waiting: Stay, limit: Options, holders:
 
     for count, period, is_cost in quotas(limit):
         units: list[Period] = []
-        for claim in (stay for stay in holders if stay.state == "active" and stay.ended_by != "block"):
+        for claim in (stay for stay in claims if stay.ended_by != "block"):
             owner = facts.jobs[claim.job_id]
             charged_by = min([claim.end, *(run.start for run in owner.runs if facts.claim_of(run) is claim)])
             units += [(claim.start, charged_by + period * 61 / 60)] * (cost(owner) if is_cost else 1)
         yield from crowded(units, count + 1 - (cost(job) if is_cost else 1))
         if period > 2:  # Limit: quotas.
             yield from within(_paced_from(facts, waiting, limit), inf, _ahead_of_pace(units, count, period))
-    for stay in holders if "cost" in limit else ():  # A job that has lost one turn keeps the next. Limit: turns.
-        blocks = [each for each in facts.jobs[stay.job_id].stays if each.ended_by == "block" and each.end <= stay.start]
-        if stay.state == "pending" and len(blocks) > 1:
-            yield stay.start, stay.end
+
+
+def _turns_of_costly_jobs(facts: Facts, waiting: Stay, rivals: list[Job], limit: Options) -> Iterator[Period]:
+    """Yield when only a quota kept the next job from starting. Cheaper jobs must not pass that job. Limit: turns."""
+    for job in rivals:
+        for stay in job.stays:
+            if stay.wait == "unblocked" and stay.shard == waiting.shard and overlaps(stay, waiting.start, waiting.end):
+                periods = list(_used_quotas(facts, job, stay, limit, _claims(rivals, stay.shard)))
+                for start, end in gaps(stay.start, stay.end, _queue_limits(facts, stay)):
+                    yield from within(start, end, periods)
 
 
 def _paced_from(facts: Facts, waiting: Stay, limit: Options) -> float:
