@@ -62,7 +62,7 @@ from tests.simulator.plan import (
 )
 from tests.simulator.programs import Interpreter, PlannedError
 from tests.simulator.threads import blocking_context, is_in_thread, run_blocking, sleep
-from tests.simulator.world.kernel import Kernel, Thread, current_thread
+from tests.simulator.world.kernel import EPOCH, Kernel, Thread, current_thread
 
 OUTCOMES: dict[str, Callable[[], BaseException]] = {
     "error": lambda: ConnectionError(MARKER),
@@ -310,6 +310,7 @@ class Behavior:
             headers={name: value for name, value in ctx.headers.items() if name != RERUN_STEPS_HEADER},
             declared=declared,
             task_process=self.task_processes.get(current_thread(), 0),
+            scheduled_at=round(ctx.scheduled_at.timestamp() - EPOCH, 3) if ctx.scheduled_at else None,
         )
         self._on_run(run)
         return self.history.add(run)

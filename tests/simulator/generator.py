@@ -224,6 +224,8 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     _repeat_rate_limits(plan, Random(f"rate limits {seed}"))
     _erase_completed_jobs(plan, Random(f"completed {seed}"))
     _kill_during_shutdowns(plan, Random(f"kills {seed}"))
+    _list_delays(plan, Random(f"delays {seed}"))
+    _remove_timeouts(plan, Random(f"no timeouts {seed}"))
     return _choose_executors(plan, seed)
 
 
@@ -237,6 +239,24 @@ def _choose_executors(plan: Plan, seed: int) -> Plan:
         if SYNC in options and random.random() < in_threads:
             options["executor"] = "thread"
     return plan
+
+
+def _list_delays(plan: Plan, random: Random) -> None:
+    """Give some tasks a list as their backoff. The longer list needs more attempts than the workers' default."""
+    for name, options in plan.tasks.items():
+        failing = [call for call in plan.calls.values() if call.task == name and "error" in call.outcomes]
+        if failing and options.get("max_attempts", 3) > 2 and random.random() < 0.4:
+            is_long = "max_attempts" not in options and random.random() < 0.5
+            plan.tasks[name] = options | {"backoff": [0.1, 1.2, 0.1, 0.4] if is_long else [1.2, 0.1]}
+            failing[0].outcomes = ["error"] * random.choice((1, 2, 4)) + failing[0].outcomes
+
+
+def _remove_timeouts(plan: Plan, random: Random) -> None:
+    """Exempt some calls from the timeout of their task. The decorator of a schedule takes no such option."""
+    names = {"timeout", "hard_timeout"}
+    for call in (call for event in plan.events if "declared" not in event.options for call in event.calls):
+        if names & plan.tasks[call.task].keys() and not names & call.options.keys() and random.random() < 0.2:
+            call.options = call.options | {"timeout": None}
 
 
 def _kill_during_shutdowns(plan: Plan, random: Random) -> None:

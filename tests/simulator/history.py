@@ -41,6 +41,7 @@ class Run(Record, kw_only=True):
         interrupted_at: When the task was cancelled.
         is_undoing: Whether it replays a program only to run its undos.
         task_process: The pid of its task process, or 0 if it ran in the worker process.
+        scheduled_at: The tick that its context has named.
     """
 
     serial: int
@@ -59,6 +60,7 @@ class Run(Record, kw_only=True):
     interrupted_at: float = inf
     is_undoing: bool = False
     task_process: int = 0
+    scheduled_at: float | None = None
 
 
 class Stay(Record, kw_only=True):

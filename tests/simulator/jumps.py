@@ -64,8 +64,7 @@ class JumpSimulation:
     def __init__(self, history: History, jump: Jump) -> None:
         self._history, self._jump, self._kernel = history, jump, Kernel()
         self._random = Random(history.plan.seed)
-        self._store = Store(0)
-        self._server = Server(self._kernel, self._report, None, self._store)
+        self._server = Server(self._kernel, self._report, None, Store(0))
         self._network = Network(self._kernel, self._server, self._random, history.plan.latency)
         self._trial = history.add(ClockTrial(start=jump.at, jump=jump))
         self._slots: dict[int, Process] = {}
@@ -143,9 +142,9 @@ class JumpSimulation:
         @app.task(name="tick")
         async def tick(ctx: Context, schedule: str) -> None:
             self._record(schedule)
-            if row := self._store.get(f"emq:{{{_QUEUE}}}:job:{ctx.job_id}".encode(), dict):
-                time = int(row[b"tick"]) / 1000 - EPOCH
-                self._trial.ticks.append((schedule, time, str(ctx.job_id), ctx.idempotency_key("step")))
+            assert ctx.scheduled_at is not None
+            time = ctx.scheduled_at.timestamp() - EPOCH
+            self._trial.ticks.append((schedule, time, str(ctx.job_id), ctx.idempotency_key("step")))
 
     def _start_worker(self, slot: int, delay: float = 0) -> None:
         self._slots[slot] = process = Process(f"worker{len(self._workers)}", frozen_until=self._kernel.now + delay)

@@ -271,6 +271,7 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "workflows_end": lambda f: change(wait(f, 14), answer=None),
     "workflow_nodes_follow_their_dependencies": lambda f: change(run(f, 15), start=0.55),
     "schedules_fire_once_per_tick": lambda f: change(f.events[17], options={"every": 10}),
+    "jobs_know_their_tick": lambda f: change(run(f, 17, 1), scheduled_at=run(f, 17).scheduled_at),
     "waiters_get_an_answer": lambda f: change(wait(f, 1), end=3),
     "hooks_report_each_end": lambda f: f.history.records.remove(f.history.all(Hook)[-1]),
     "counts_equal_listings": lambda f: f.snapshots[0].counts[MAIN].update(blocked=9),

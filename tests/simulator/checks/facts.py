@@ -130,6 +130,17 @@ def batch_wait(declared: Options) -> float:
     return float(declared.get("max_wait", 1) if "max_size" in declared else 0)
 
 
+def backoffs(declared: Options) -> list[float]:
+    """Return the delay after each failed attempt of a task. The last delay repeats."""
+    delays = declared.get("backoff", BACKOFF)
+    return delays if isinstance(delays, list) else [delays]
+
+
+def attempt_limit(declared: Options) -> int:
+    """Return a task's `max_attempts`, which is by default high enough to use each delay."""
+    return int(declared.get("max_attempts", max(MAX_ATTEMPTS, len(backoffs(declared)) + 1)))
+
+
 def parse_rate(rate: str) -> tuple[int, int]:
     per_second, burst, *_ = *map(int, re.findall(r"\d+", rate)), 1
     return per_second, burst
@@ -618,8 +629,8 @@ class Facts:
 
     def timeout(self, run: Run) -> float:
         for options in (self.enqueues[run.number].call.options, run.declared):
-            if seconds := options.get("timeout", options.get("hard_timeout")):
-                return float(seconds)
+            if options.keys() & {"timeout", "hard_timeout"}:
+                return float(options.get("timeout") or options.get("hard_timeout", inf))
         return inf
 
     def has_outlasted_timeout(self, run: Run) -> bool:
@@ -635,7 +646,7 @@ class Facts:
         enqueue, claim = self.enqueues[run.number], self.claim_of(run)
         # A job that has started with a declared limit of one keeps it, even if a later release allows more attempts.
         has_kept_one = claim is not None and claim.max_attempts == 1 and self.declares_one_attempt(enqueue.call.task)
-        declared = 1 if has_kept_one else run.declared.get("max_attempts", MAX_ATTEMPTS)
+        declared = 1 if has_kept_one else attempt_limit(run.declared)
         return int(option(enqueue, "max_attempts", declared))
 
     def declares_one_attempt(self, task: str) -> bool:
@@ -860,7 +871,7 @@ class Facts:
         """Return when the next run is due, if that is known."""
         verdict, job = self.verdict(run), self.jobs[run.job_id]
         if verdict == "retry":
-            return float(run.end + (PAUSE if run.outcome == "retry" else run.declared.get("backoff", BACKOFF)))
+            return run.end + PAUSE if run.outcome == "retry" else self._end_of_retry_delay(run)
         if verdict == "undo":
             return run.end
         if verdict != "wait" or self.cancelled_at(run) < inf or self._is_released_when_stuck(run):
@@ -882,6 +893,13 @@ class Facts:
         if is_racing or any(action.event.remote or "transaction" in action.event.options for action in signals):
             return None
         return min([step.start + SIGNAL_TIMEOUT, *(action.end for action in signals if action.verdict == "SignalSent")])
+
+    def _end_of_retry_delay(self, run: Run) -> float | None:
+        delays, retries = backoffs(run.declared), self.retries_after(run)
+        possible = {
+            delays[min(count, len(delays) - 1)] for count in ((0, run.retries) if retries is None else [retries])
+        }
+        return run.end + possible.pop() if len(possible) == 1 else None
 
     def wait_of(self, run: Run) -> str:
         """Return the kind of wait that has suspended a run, or "backoff" for the retry of a step or an undo."""

@@ -18,6 +18,8 @@ from tests.simulator.checks.facts import (
     WORKFLOWS,
     Facts,
     Job,
+    attempt_limit,
+    backoffs,
     batch_wait,
     delay,
     is_debounced,
@@ -32,7 +34,6 @@ from tests.simulator.checks.periods import Period, crowded, gaps, within
 from tests.simulator.history import ChildRun, Run, Stay
 from tests.simulator.plan import (
     MAIN,
-    MAX_ATTEMPTS,
     MAX_CRASHES,
     PAUSE,
     RAISED_CONCURRENCY,
@@ -157,8 +158,8 @@ def _wait_for_branches(facts: Facts, run: Run) -> float:
 
 def _next_due(facts: Facts, job: Job, run: Run) -> float:
     # If a race or a fault hides which wait applies, the longest one does.
-    backoffs = [call.backoff for each in job.runs for call in facts.effects[each.serial]]
-    longest: float = max(SIGNAL_TIMEOUT, _FULL_SERVER, run.declared.get("backoff", 0), *backoffs)
+    delays = [call.backoff for each in job.runs for call in facts.effects[each.serial]]
+    longest: float = max(SIGNAL_TIMEOUT, _FULL_SERVER, *backoffs(run.declared), *delays)
     latest = max(run.end, (facts.claim_of(run) or run).end) + longest
     due = (facts.due_after(run) or latest) + _wait_for_branches(facts, run)
     if (
@@ -305,7 +306,7 @@ def _full_periods(facts: Facts, worker: str, queue: str, used: list[tuple[str, P
 
 def _is_suspect(facts: Facts, job: Job, claim: Stay) -> bool:
     """Return whether a job has been through a crash, and another may dead-letter it."""
-    declared = min(each.tasks[job.origin.call.task].get("max_attempts", MAX_ATTEMPTS) for each in facts.deploys)
+    declared = min(attempt_limit(each.tasks[job.origin.call.task]) for each in facts.deploys)
     max_attempts = min(declared, *(option(call, "max_attempts", declared) for call in job.enqueues))
     return claim.crashes >= (1 if claim.token >= max_attempts else MAX_CRASHES - 1)
 

@@ -1,4 +1,4 @@
-"""The promise about schedules."""
+"""The promises about schedules."""
 
 from collections.abc import Iterator
 from itertools import count, pairwise, takewhile
@@ -21,6 +21,15 @@ def schedules_fire_once_per_tick(facts: Facts) -> Iterator[str]:
             schedule = _Schedule(facts, enqueue)
             for message in (*schedule.find_extra_jobs(), *schedule.find_missed_ticks()):
                 yield f"schedule #{enqueue.call.number} {message}"
+
+
+def jobs_know_their_tick(facts: Facts) -> Iterator[str]:
+    """Each run of a schedule's job sees the tick as `ctx.scheduled_at`, however late it is. Other jobs see None."""
+    for job in facts.jobs.values():
+        expected = next((stay.tick[1] for stay in job.stays[:1] if stay.tick), None)
+        for run in job.runs:
+            if run.scheduled_at != expected:
+                yield f"{job} saw the tick {run.scheduled_at} instead of {expected} at {run.start:.3f}"
 
 
 class _Schedule:
