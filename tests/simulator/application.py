@@ -206,6 +206,7 @@ class Behavior:
         self.copies = Copies(history)
         self._calls = self.copies.calls
         self._finished_runs = Counter[tuple[str, int]]()
+        self._visited_loops: set[tuple[str, str]] = set()
         self.task_processes: dict[Thread, int] = {}
         self._in_threads: dict[Thread, list[Run]] = {}
         kernel.on_interrupt = self._record_interrupt
@@ -412,12 +413,7 @@ class Behavior:
             case "wait_for":
                 step.value = unmark(await ctx.await_for(step.name, child.node(mark(step.serial))))
             case "iterate":
-                step.value = []
-                async for item in ctx.aiterate(step.name, range(ITEMS)):
-                    step.value.append(item)
-                    await output.emit(name := f"{step.name}-{item}", f"start of {name}")
-                    await ctx.astep(name, _child, item)
-                    await output.emit(name, f"end of {name}")
+                await self._iterate(ctx, step, output)
             case "checkpoint":
                 step.value = unmark(ctx.checkpoint_value)
                 await ctx.acheckpoint(mark(step.serial))
@@ -425,6 +421,20 @@ class Behavior:
                 pass  # Like every step, it follows a chunk.
             case _:
                 await (ctx.aprogress(0.5) if step.kind == "progress" else ctx.alog(MARKER))
+
+    async def _iterate(self, ctx: Context, step: Step, output: Emitter) -> None:
+        run = self.history.all(Run)[step.serial - 1]
+        later_items, is_first = self._calls[run.number].later_items, (run.job_id, step.name) not in self._visited_loops
+        self._visited_loops.add((run.job_id, step.name))
+        step.value, step.items = [], list(range(ITEMS)) if is_first or later_items is None else later_items
+        items = range(ITEMS) if later_items is None else (item for item in step.items)
+        async for item in ctx.aiterate(step.name, items, total=ITEMS):
+            step.value.append(item)
+            if later_items is not None and is_first and item == 1:
+                raise ConnectionError(MARKER)
+            await output.emit(name := f"{step.name}-{step.items.index(item)}", f"start of {name}")
+            await ctx.astep(name, _child, item)
+            await output.emit(name, f"end of {name}")
 
 
 def is_refusal(error: BaseException) -> bool:

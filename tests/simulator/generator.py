@@ -224,6 +224,7 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     _repeat_rate_limits(plan, Random(f"rate limits {seed}"))
     _erase_completed_jobs(plan, Random(f"completed {seed}"))
     _kill_during_shutdowns(plan, Random(f"kills {seed}"))
+    _add_streams(plan, Random(f"streams {seed}"))
     _list_delays(plan, Random(f"delays {seed}"))
     _remove_timeouts(plan, Random(f"no timeouts {seed}"))
     return _choose_executors(plan, seed)
@@ -239,6 +240,13 @@ def _choose_executors(plan: Plan, seed: int) -> Plan:
         if SYNC in options and random.random() < in_threads:
             options["executor"] = "thread"
     return plan
+
+
+def _add_streams(plan: Plan, random: Random) -> None:
+    """Have half of the loops read a generator, whose items may change before or after the last finished one."""
+    for call in plan.calls.values():
+        if "iterate" in call.steps and random.random() < 0.5:
+            call.later_items = random.choice(([0, 1, 2], [0, 1, 2], [0, 7, 2], [7, 1, 2], [1, 0, 2], [1, 2], []))
 
 
 def _list_delays(plan: Plan, random: Random) -> None:

@@ -199,13 +199,14 @@ class Step(Record, kw_only=True):
 
     Its function is called at `executed_at`, after the attempt has loaded its steps, and returns a result at
     `returned_at`, which only a call without a program records. A step that is nested in it comes first, and sets
-    `has_called_inner`.
+    `has_called_inner`. A loop is given `items`, and its `value` lists those that it has yielded.
     """
 
     serial: int
     name: str
     kind: str
     value: Any = None
+    items: list[int] = []
     is_executed: bool = False
     executed_at: float = 0
     returned_at: float = inf

@@ -114,6 +114,8 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
         key: The argument that limits, tags and uniqueness use.
         options: Passed to `Task.options`. `at` is relative to the call, and a `job_id` is minted.
         steps: The durable steps that the task starts with, from `application.STEPS`.
+        later_items: With these, its loops are over a generator, and raise an error at their second item on the first
+            visit. The generator yields `range(ITEMS)` on that visit, and these items on later ones.
         program: A durable program that it runs instead.
         work: How long the task then runs.
         outcomes: How its first runs end, from `application.OUTCOMES`. Later ones succeed.
@@ -133,6 +135,7 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
     key: int = 0
     options: Options = {}
     steps: list[str] = []
+    later_items: list[int] | None = None
     program: list[Statement] = []
     work: float = 0
     outcomes: list[str] = []

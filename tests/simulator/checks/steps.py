@@ -42,8 +42,32 @@ def finished_steps_do_not_repeat(facts: Facts) -> Iterator[str]:
                 yield f"{name} of {job} was executed again at {second.start:.3f}"
             if first.end < inf and kind == "checkpoint" and healthy == visits and (second.value or 0) < first.serial:
                 yield f"{job} lost its checkpoint at {second.start:.3f}"
-        if kind == "iterate" and finished and len({item for step in visits for item in step.value}) < ITEMS:
-            yield f"{name} of {job} skipped an item"
+
+
+def loops_skip_exactly_their_finished_items(facts: Facts) -> Iterator[str]:
+    """A loop continues after its finished items. If a generator no longer begins with those, the job fails."""
+    for job, visits in _journals(facts):
+        for index, step in enumerate(visits if visits[0].kind == "iterate" else ()):
+            run, earlier = facts.runs[step.serial - 1], visits[:index]
+            if any(each.end < inf or _passed(each) == each.items != [] for each in earlier) and not step.value:
+                continue  # The loop may have ended before.
+            possible = [[], *(_passed(each)[: count + 1] for each in earlier for count in range(ITEMS))]
+            if step.end == inf and not step.value:
+                if run.outcome == "fail" and all(step.items[: len(each)] == each for each in possible):
+                    yield f"{step.name} of {job} failed at {run.end:.3f}, although its items were the same"
+                continue
+            skipped = step.items[: step.items.index(step.value[0])] if step.value else step.items
+            yielded = skipped + step.value
+            if skipped not in possible or yielded != step.items[: ITEMS if step.end < inf else len(yielded)]:
+                yield f"{step.name} of {job} yielded {step.value} of {step.items} at {step.start:.3f}"
+            stored = [_passed(each)[:-1] for each in earlier if facts.stores_successes(facts.runs[each.serial - 1])]
+            if facts.kept_lease(run) and any(skipped[: len(each)] != each for each in stored):
+                yield f"{step.name} of {job} skipped {skipped} at {step.start:.3f}, but had finished {stored}"
+
+
+def _passed(step: Step) -> list[int]:
+    """Return a loop's items up to the last that it has yielded, which may be unfinished."""
+    return step.items[: step.items.index(step.value[-1]) + 1] if step.value else []
 
 
 def _had_time_to_store(facts: Facts, step: Step) -> bool:
