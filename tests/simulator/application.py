@@ -419,8 +419,10 @@ class Behavior:
                 await ctx.acheckpoint(mark(step.serial))
             case "emit":
                 pass  # Like every step, it follows a chunk.
+            case "progress":
+                await ctx.aprogress(0.5, {"run": mark(step.serial)})
             case _:
-                await (ctx.aprogress(0.5) if step.kind == "progress" else ctx.alog(MARKER))
+                await ctx.alog(MARKER)
 
     async def _iterate(self, ctx: Context, step: Step, output: Emitter) -> None:
         run = self.history.all(Run)[step.serial - 1]

@@ -225,6 +225,7 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     _erase_completed_jobs(plan, Random(f"completed {seed}"))
     _kill_during_shutdowns(plan, Random(f"kills {seed}"))
     _add_streams(plan, Random(f"streams {seed}"))
+    _add_lookups(plan, Random(f"lookups {seed}"))
     _list_delays(plan, Random(f"delays {seed}"))
     _remove_timeouts(plan, Random(f"no timeouts {seed}"))
     return _choose_executors(plan, seed)
@@ -247,6 +248,15 @@ def _add_streams(plan: Plan, random: Random) -> None:
     for call in plan.calls.values():
         if "iterate" in call.steps and random.random() < 0.5:
             call.later_items = random.choice(([0, 1, 2], [0, 1, 2], [0, 7, 2], [7, 1, 2], [1, 0, 2], [1, 2], []))
+
+
+def _add_lookups(plan: Plan, random: Random) -> None:
+    """Have some jobs report progress, and some callers keep only the id. That finds no job that is in the outbox."""
+    reporting, by_id = random.choice((0, 0, 0.5)), random.choice((0, 0.5))
+    for call in plan.calls.values():
+        call.by_id = call.waits and not plan.has_outbox and random.random() < by_id
+        if not call.program and "max_size" not in plan.tasks[call.task] and random.random() < reporting:
+            call.steps = [*call.steps, "progress"]
 
 
 def _list_delays(plan: Plan, random: Random) -> None:

@@ -285,6 +285,14 @@ class Wait(Record, kw_only=True):
     value: Any = None
 
 
+class Lookup(Record, kw_only=True):
+    """What `app.handle` shows once all work is done. `reporter` is the run whose data the progress has."""
+
+    job_id: str
+    state: str
+    reporter: int | None
+
+
 class Hook(Record, kw_only=True):
     name: str
     job_id: str

@@ -9,12 +9,13 @@ from echomq.features.history.record import is_tombstone
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.steps.records import Record, parse_journal
 from tests.simulator.application import Behavior
-from tests.simulator.history import Blocker, Details, Entry, Listed, Snapshot
-from tests.simulator.plan import DELAYED, TAG
+from tests.simulator.history import Blocker, Details, Entry, Listed, Lookup, Run, Snapshot
+from tests.simulator.plan import DELAYED, TAG, unmark
 from tests.simulator.world.kernel import EPOCH
 
 _STATES = ("scheduled", "blocked", "pending", "active", "dead", "cancelled")
 _GROUPED_STATES = dict.fromkeys(DELAYED, "delayed") | {"cancelled": "dead"}
+_MAX_LOOKUPS = 6
 
 
 class Observer:
@@ -69,6 +70,14 @@ class Observer:
                 str(job.record.job_id) for job in found.jobs if not (job.record.error or "").startswith(UNFINISHED_MOVE)
             ]
         return self._history.add(snapshot)
+
+    async def look_up_jobs(self) -> None:
+        """Open the last few jobs that have run by their first ids."""
+        for job_id in list(dict.fromkeys(run.job_id for run in reversed(self._history.all(Run))))[:_MAX_LOOKUPS]:
+            status = await self._app.handle(job_id).astatus()
+            reporter = unmark(status.data["run"]) if status.data else None
+            now = self._behavior.kernel.now
+            self._history.add(Lookup(start=now, job_id=job_id, state=status.state.value, reporter=reporter))
 
     async def _find_blocker(self, job_id: str, queue: str) -> Blocker | None:
         details = await self._app.ainspector().job(job_id, queue=queue)

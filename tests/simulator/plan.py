@@ -126,6 +126,7 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
         padding: The size of an additional argument.
         cost: The argument that a `cost_quota` adds up.
         waits: Whether the caller waits for the result.
+        by_id: Whether the caller opens the job with `app.handle` for that wait.
         emits: Whether the task has output, in and around each of its steps. It may then have only one checkpoint.
         reader: How the caller follows that output: "live", or "resuming" from cursors.
     """
@@ -146,6 +147,7 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
     padding: int = 0
     cost: int = 1
     waits: bool = False
+    by_id: bool = False
     emits: bool = False
     reader: str | None = None
 

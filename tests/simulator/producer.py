@@ -159,7 +159,7 @@ class Producer:
         record.job_id = str(handle.job_id)
         record.outcome = "accepted" if handle.is_new else "duplicate"
         if record.call.waits:
-            self._start_waiting(record, handle)
+            self._start_waiting(record, self.release.app.handle(record.job_id) if record.call.by_id else handle)
         if record.call.reader:
             read = self._history.add(Read(start=self._kernel.now, job_id=record.job_id, kind=record.call.reader))
             self.waiters.append(asyncio.create_task(follow(handle, read, self._kernel)))
@@ -188,7 +188,8 @@ class Producer:
                 except errors.ResultNotFoundError as error:
                     if not isinstance(handle, JobHandle):
                         raise
-                    handle = handle_of_copy(handle, error)
+                    copy = handle_of_copy(handle, error)
+                    handle = self.release.app.handle(copy.job_id) if record.call.by_id else copy
 
         self.waiters.append(asyncio.create_task(self._wait(wait, fetch)))
 

@@ -212,6 +212,7 @@ class _Simulation:
         self._history.has_settled = await self._settle()
         if self._history.has_settled:
             await self._read_all_output()
+            await self._observer.look_up_jobs()
             await self._list_children()
             self._record_leftovers(is_after_retention=False)
             await self._read_usage()

@@ -484,6 +484,11 @@ class Facts:
         """Return whether results and other records of finished work may have given way. Limit: full server."""
         return any(fault.kind in ("full", "evict") and fault.start <= by for fault in self.faults)
 
+    def may_lack_history(self, run: Run, by: float) -> bool:
+        """Return whether the history may have no record of the job that a run has completed."""
+        is_kept = self.plan.history and not self.plan.max_history and run.declared.get("history", True)
+        return not is_kept or self.may_have_dropped_records(by) or self.was_erased(self.jobs[run.job_id], by)
+
     def fault_kinds(self, run: Run) -> list[str]:
         start, end = run.start - batch_wait(run.declared) - RECONNECT, run.end + TRANSIT
         return [fault.kind for fault in self.faults if fault.process == run.worker and overlaps(fault, start, end)]
@@ -814,8 +819,12 @@ class Facts:
         } - {step.name for _, step in visits if step.end < inf}
         seen = {(step.name, step.end < inf) for _, step in visits}
         known = [step for step in steps if step.name not in doubtful]
-        if not run.retries or any(
-            step.kind == "checkpoint" or (step.name, step.end < inf) not in seen for step in known
+        # A loop only yields unfinished items, and a shutdown only suspends it after one.
+        has_finished_item = any(step.items and len(step.value) + (run.outcome == "suspended") > 1 for step in steps)
+        if (
+            not run.retries
+            or has_finished_item
+            or any(step.kind == "checkpoint" or (step.name, step.end < inf) not in seen for step in known)
         ):
             return 0
         return run.retries if known == steps else None

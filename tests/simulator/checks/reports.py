@@ -108,6 +108,8 @@ def _is_true(facts: Facts, job: Job, wait: Wait) -> bool:
             _was_cancelled_while_waiting(stay) and stay.end <= wait.end for stay in job.last_stays
         )
     if wait.answer == "error":
+        if "which task" in wait.value:  # `app.handle` has come too late to learn the type of the result.
+            return any(facts.may_lack_history(run, wait.end) for run in runs)
         return "was erased" in wait.value and facts.was_erased(job, wait.end)
     has_lost_result = any(
         facts.may_have_dropped_records(wait.end) or job.underwent(["jobs.remove"], run.end, wait.end) for run in runs
