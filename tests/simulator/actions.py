@@ -6,7 +6,7 @@ from typing import NamedTuple
 from echomq import EchoMQ, JobFilter
 from echomq.client import AsyncJobs, AsyncLanes
 from echomq.protocol.maintenance.calls import purge
-from tests.simulator.plan import DELAYED, MAIN, OTHER, RAISED_CONCURRENCY, SIGNAL, Event, mark
+from tests.simulator.plan import DELAYED, MAIN, OTHER, PAUSE_KEY, RAISED_CONCURRENCY, RESUME_KEY, SIGNAL, Event, mark
 
 
 class Request(NamedTuple):
@@ -32,6 +32,10 @@ class Request(NamedTuple):
     @property
     def task(self) -> str:
         return self.event.task or ""
+
+    @property
+    def key(self) -> int | None:
+        return self.event.options.get("key")
 
     @property
     def ms(self) -> int:
@@ -101,6 +105,8 @@ ON_SETTINGS: Actions = {
     "jobs.set_limits": lambda r: r.jobs.set_limits(**r.event.options),
     "jobs.pause_task": lambda r: r.jobs.pause_task(r.task),
     "jobs.resume_task": lambda r: r.jobs.resume_task(r.task),
+    PAUSE_KEY: lambda r: r.jobs.pause_key(r.task, r.key, lane=r.event.lane, duration_ms=r.ms or None),
+    RESUME_KEY: lambda r: r.jobs.resume_key(r.task, r.key, lane=r.event.lane),
     "jobs.set_task_limits": lambda r: r.jobs.set_task_limits(r.task, **r.event.options),
     "lanes.pause": lambda r: r.lanes.pause(r.lane),
     "lanes.pause_for": lambda r: r.lanes.pause_for(r.lane, duration_ms=r.ms),

@@ -43,6 +43,7 @@ from tests.simulator.output import Emitter
 from tests.simulator.plan import (
     CHECKPOINTED,
     ITEMS,
+    KEY_LIMITED,
     MAIN,
     MARKER,
     MAX_PAUSES,
@@ -71,6 +72,7 @@ OUTCOMES: dict[str, Callable[[], BaseException]] = {
     "fail": lambda: Fail(f"planned {MARKER}"),
     "snooze": lambda: Snooze(PAUSE),
     "rate_limited": lambda: RateLimited(PAUSE, max_pauses=MAX_PAUSES),
+    KEY_LIMITED: lambda: RateLimited(PAUSE, scope="key", max_pauses=MAX_PAUSES),
 }
 STEPS = ("step", "sleep", "wait_for_signal", "wait_for", "iterate", "checkpoint", "progress", "log", "emit")
 """The methods of `Context` that a call can use."""

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from itertools import count
 from random import Random
 
-from tests.simulator.plan import Call, Event, Options, Plan
+from tests.simulator.plan import KEY_LIMITED, Call, Event, Options, Plan
 
 _CAPACITIES: list[Options] = [{"rate": "10/s"}, {"rate": "5/s"}, {"concurrency": 1}, {"concurrency": 2}]
 _SHARED_LIMITS: list[Options] = [
@@ -35,7 +35,8 @@ class _Backlogs:
 
     def plan(self) -> Plan:
         random = self._random
-        events = list(random.choice((self._hold_lane, self._hold_lane, self._hold_key, self._hold_task))())
+        holds = (self._hold_lane, self._hold_lane, self._hold_key, self._hold_task, self._refuse_key)
+        events = list(random.choice(holds)())
         events += [Event(self._time(), "inspect")]
         if random.random() < 0.25:  # A fault excuses most waits.
             events.append(Event(self._time(), random.choice(_FAULTS), worker=0, seconds=random.choice((0.1, 1, 4))))
@@ -82,6 +83,23 @@ class _Backlogs:
         yield backlog
         for key in range(1, 6):
             yield self._enqueue(self._time(), 1, "red", key=key)
+
+    def _refuse_key(self) -> Iterator[Event]:
+        """A service refuses the jobs of one key, some of them more often than `max_pauses`."""
+        random = self._random
+        limit = random.choice([*_SHARED_LIMITS, {"concurrency": 4}, {"concurrency": 4}, {"ordered": True}])
+        self._plan.tasks["a"] = {"limit": limit | {"key": "key"}}
+        self._plan.limits |= random.choice([{}, *_LANE_LIMITS])
+        backlog = self._enqueue(_START, random.randint(4, 10), "red", work=random.choice((0.1, 0.4)))
+        for call in backlog.calls[: random.randint(1, 4)]:
+            call.outcomes = [KEY_LIMITED] * random.randint(1, 4) + random.choice(([], [], ["error"], ["snooze"]))
+        yield backlog
+        for key in (0, 1, 1, 2):
+            yield self._enqueue(self._time(), 1, random.choice(("red", "blue")), key=key)
+        for _ in range(random.choice((0, 1, 2))):  # It may hit the job that tries first.
+            name = random.choice((*_FAULTS, "partition", "jobs.cancel"))
+            state = random.choice(("active", "blocked")) if name == "jobs.cancel" else None
+            yield Event(self._time(), name, state=state, worker=0, seconds=random.choice((0.1, 4)), races=True)
 
     def _hold_task(self) -> Iterator[Event]:
         """Two tasks share a limit, and an operator holds back one of them."""

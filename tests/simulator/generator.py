@@ -18,12 +18,15 @@ from tests.simulator.jumps import plan_faults, plan_jump
 from tests.simulator.openings import OPENINGS, Opening
 from tests.simulator.plan import (
     FIRST_COPY,
+    KEY_LIMITED,
     LEASE,
     MAIN,
     OTHER,
+    PAUSE_KEY,
     REFUSAL,
     REFUSAL_CODES,
     RERUN,
+    RESUME_KEY,
     SYNC,
     TAG,
     UNAWAITED_SIGNALS,
@@ -224,6 +227,7 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     _repeat_rate_limits(plan, Random(f"rate limits {seed}"))
     _erase_completed_jobs(plan, Random(f"completed {seed}"))
     _kill_during_shutdowns(plan, Random(f"kills {seed}"))
+    _pause_keys(plan, Random(f"keys {seed}"))
     _add_streams(plan, Random(f"streams {seed}"))
     _add_lookups(plan, Random(f"lookups {seed}"))
     _list_delays(plan, Random(f"delays {seed}"))
@@ -241,6 +245,25 @@ def _choose_executors(plan: Plan, seed: int) -> Plan:
         if SYNC in options and random.random() < in_threads:
             options["executor"] = "thread"
     return plan
+
+
+def _pause_keys(plan: Plan, random: Random) -> None:
+    """In a third of the plans with a limit, have jobs or an operator pause its keys, amid whatever else happens."""
+    calls = [(event.at, call) for event in plan.events for call in event.calls if "limit" in plan.tasks[call.task]]
+    if not calls or random.random() < 0.67:
+        return
+    for _, call in random.choices(calls, k=random.randint(0, 4)):
+        if not call.program:
+            call.outcomes = [KEY_LIMITED] * random.choice((1, 1, 2, 3)) + call.outcomes
+    for at, call in random.choices(calls, k=random.choice((0, 0, 1, 2))):
+        options = plan.tasks[call.task] | call.options
+        pause = Event(round(at + random.uniform(-0.2, 1), 4), PAUSE_KEY, task=call.task)
+        pause.queue, pause.seconds = options.get("queue", MAIN), random.choice((0, 0.3, 2))
+        pause.lane = options.get("lane", "") if "per_lane" in options["limit"] else None
+        pause.options = {"key": call.key} if "key" in options["limit"] else {}
+        resume = replace(pause, at=round(pause.at + random.uniform(0.1, 3), 4), do=RESUME_KEY, seconds=0)
+        for event in (pause, resume)[: random.randint(1, 2)]:
+            insort(plan.events, event, key=lambda each: each.at)
 
 
 def _add_streams(plan: Plan, random: Random) -> None:

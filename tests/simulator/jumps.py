@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import timedelta
 from random import Random
 
-from echomq import Backoff, Context, EchoMQ, Fail, Limit, MisfirePolicy, Unique, Worker, WorkerOptions
+from echomq import Backoff, Context, EchoMQ, Fail, Limit, MisfirePolicy, RateLimited, Unique, Worker, WorkerOptions
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import EchoMQError
@@ -102,6 +102,8 @@ class JumpSimulation:
             match activity:
                 case "retry":
                     raise OSError
+                case "key pause":
+                    raise RateLimited(JUMP_PERIOD, scope="key", max_pauses=99)
                 case "dead":
                     raise Fail("It has to be kept.")
                 case "lease":
@@ -117,6 +119,7 @@ class JumpSimulation:
         app.task(name="task_rate", limit=Limit(rate=_RATE))(run)
         app.task(name="quota", limit=Limit(quota=[_RATE]))(run)
         app.task(name="unique", unique=Unique(period=JUMP_PERIOD))(run)
+        app.task(name="keyed", limit=Limit(concurrency=2, key="activity"))(run)
         app.task(name="nap")(nap)
         self._add_repeating_task(app)
         self._add_tick_task(app)
@@ -202,6 +205,7 @@ class JumpSimulation:
             await plain.options(lane="limited").aenqueue("lane rate")
             await app.registry.get("task_rate").aenqueue("task rate")
             await app.registry.get("quota").aenqueue("quota")
+        await app.registry.get("keyed").aenqueue_many([("key pause",)] * 3)
         await plain.aenqueue("retry")
         await plain.aenqueue("lease")
         for activity in ("delay", "queue pause", "lane pause"):

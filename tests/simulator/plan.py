@@ -30,6 +30,10 @@ SIGNAL_TIMEOUT = 4.0
 POLL = 0.04
 """How often a `def` task wakes while it works, unless its call `blocks`."""
 
+KEY_LIMITED = "key_limited"
+"""The outcome of a run that raises `RateLimited` with `scope="key"`."""
+PAUSE_KEY, RESUME_KEY = "jobs.pause_key", "jobs.resume_key"
+
 FAILOVER = "failover"
 """The fault that undoes writes."""
 

@@ -74,7 +74,9 @@ from tests.simulator.plan import (
     MAIN,
     MARKER,
     MAX_ATTEMPTS,
+    PAUSE_KEY,
     REFUSAL,
+    RESUME_KEY,
     SHUTDOWN_TIMEOUT,
     UNSERVED,
     Event,
@@ -111,6 +113,7 @@ _RETRIES = ("jobs.reprocess", "bulk.retry", "workflows.retry")
 _UNDO = {
     "jobs.pause": "jobs.resume",
     "jobs.pause_task": "jobs.resume_task",
+    PAUSE_KEY: RESUME_KEY,
     "lanes.pause": "lanes.resume",
     "workers.pause": "workers.resume",
     "schedule": "schedules.remove",
@@ -545,6 +548,7 @@ class _Simulation:
             if event.do in names:
                 undo = Event(0, _UNDO[event.do], queue=event.queue, task=event.task, lane=event.lane)
                 undo.job, undo.worker = event.calls[0].number if event.calls else None, event.worker
+                undo.options = event.options if event.do == PAUSE_KEY else {}
                 await self._act(undo)
 
     async def _remove_schedules(self) -> None:
@@ -560,7 +564,7 @@ class _Simulation:
         """End all pauses and schedules, and return whether the remaining work then gets done."""
         if self._server.full_until > self._kernel.now:
             await asyncio.sleep(self._server.full_until - self._kernel.now + 0.001)
-        await self._undo("jobs.pause", "jobs.pause_task", "lanes.pause", "workers.pause")
+        await self._undo("jobs.pause", "jobs.pause_task", PAUSE_KEY, "lanes.pause", "workers.pause")
         await asyncio.wait_for(asyncio.gather(*self._operations), _MAX_DURATION)
         if self._schedules:
             self._schedules.clear()

@@ -11,7 +11,7 @@ from tests.simulator.plan import JUMP_PERIOD
 _PERIODS = {"cron": 60} | dict.fromkeys(
     (
         *("interval", "queue rate", "lane rate", "task rate", "shared rate", "quota", "queue pause", "lane pause"),
-        *("retry", "delay", "sleep", "unique", "election"),
+        *("key pause", "retry", "delay", "sleep", "unique", "election"),
     ),
     JUMP_PERIOD,
 )
@@ -32,7 +32,8 @@ def work_continues_after_a_clock_jump(facts: Facts) -> Iterator[str]:
             noticed_at = max(noticed_at, trial.start - jump.lasts + fault.at + fault.seconds + _RECOVERY)
         for activity, period in _PERIODS.items():
             times = [time for time in trial.times.get(activity, ()) if time > noticed_at]
-            if any(b - a > period + _POLL for a, b in pairwise([noticed_at, *times, trial.end])):
+            delay = _POLL + _SWEEP * (activity == "key pause")  # A sweep ends such a pause. Limit: periodic checks.
+            if any(b - a > period + delay for a, b in pairwise([noticed_at, *times, trial.end])):
                 yield f"the {activity} stalled after {jump}: it ran at {trial.times.get(activity)}"
             if len(times) > (trial.end - noticed_at) / period + 2:
                 yield f"the {activity} ran too often after {jump}: at {times}"

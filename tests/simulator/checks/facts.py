@@ -33,13 +33,16 @@ from tests.simulator.history import (
 from tests.simulator.plan import (
     BACKOFF,
     CANCEL_TIMEOUT,
+    KEY_LIMITED,
     LEASE,
     LOOP_ITEMS,
     MAIN,
     MAX_ATTEMPTS,
     PAUSE,
+    PAUSE_KEY,
     REFUSAL,
     RERUN,
+    RESUME_KEY,
     SHUTDOWN_TIMEOUT,
     SIGNAL,
     SIGNAL_TIMEOUT,
@@ -58,6 +61,8 @@ RECOVERY = LEASE + 10
 """After a fault, a lease has to expire and be reaped, and a gate has to be checked."""
 RESERVATION = 5.0
 """How long a limit keeps a slot for a job that it has unblocked."""
+SWEEP = 1.0
+"""How often workers look for gates that have changed or whose pause has ended, and for jobs that await their hooks."""
 OUTBOX_PAUSE = 5.0
 """How long a producer with an outbox leaves the server alone after a failure."""
 IDLE_ADVANCE = 17.0
@@ -80,7 +85,9 @@ REVIVALS = ("jobs.reprocess", "bulk.retry", "workflows.retry")
 RESCHEDULES = ("jobs.promote_now", "jobs.reschedule", "bulk.run_now", *REVIVALS)
 MOVES = ("bulk.move", "lanes.reassign")
 
-POSTPONEMENTS = ("snooze", "rate_limited", "suspended")
+RATE_LIMITS = ("rate_limited", KEY_LIMITED)
+SNOOZES = ("snooze", *RATE_LIMITS)
+POSTPONEMENTS = (*SNOOZES, "suspended")
 """The outcomes with which a run asks to be called again."""
 
 _FORWARDED = ("jobs.signal", "jobs.cancel")
@@ -862,14 +869,14 @@ class Facts:
         return [step for run in job.runs for step in self.steps[run.serial] if step.name == name]
 
     def has_paused(self, run: Run) -> bool:
-        """Return whether a run has asked for a pause. `repeated_pauses_are_bounded` knows whether it should have."""
+        """Return whether a run has paused its lane or queue. `repeated_pauses_are_bounded` knows whether it may."""
         return run.outcome == "rate_limited" and self.lone_wait(run) is None
 
     def lone_wait(self, run: Run) -> float | None:
         """Return for how long `RateLimited` has delayed the job itself, if it has."""
-        claim = self.claim_of(run) if run.outcome == "rate_limited" else None
-        after = claim and claim.ended_by == "delay" and self.jobs[run.job_id].stay_after(claim)
-        return round(after.due - after.start, 2) if after else None
+        claim = self.claim_of(run) if run.outcome in RATE_LIMITS else None
+        after = claim and claim.ended_by in ("delay", "block_and_pause") and self.jobs[run.job_id].stay_after(claim)
+        return round(after.due - after.start, 2) if after and after.state != "blocked" else None
 
     def _is_released_when_stuck(self, run: Run) -> bool:
         """Return whether a shutdown has discarded a run's outcome, and any delay that it asked for. Limit: threads."""
@@ -887,8 +894,8 @@ class Facts:
             return None
         if run.outcome == "interrupted" and (claim := self.claim_of(run)) and claim.ended_by == "suspend":
             return None  # Its timeout was raised in place of a suspension, which stands. Limit: races.
-        if run.outcome != "suspended":
-            return run.end + ((self.lone_wait(run) or PAUSE) if run.outcome in ("snooze", "rate_limited") else 0)
+        if run.outcome != "suspended":  # `keys.py` knows when the pause of a key ends.
+            return run.end + (self.lone_wait(run) or PAUSE * (run.outcome in ("snooze", "rate_limited")))
         if self.wait_of(run) == "backoff":
             return self._end_of_backoff(run)
         step = self.steps[run.serial][-1]
@@ -1093,7 +1100,7 @@ class Facts:
 
 def _changes(event: Event) -> Options:
     client, _, method = event.do.partition(".")
-    if client not in ("jobs", "lanes"):
+    if client not in ("jobs", "lanes") or event.do in (PAUSE_KEY, RESUME_KEY):
         return {}
     if method.startswith(("pause", "resume")):
         return {"paused": method.startswith("pause")}

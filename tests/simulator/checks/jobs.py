@@ -9,8 +9,10 @@ from tests.simulator.checks.facts import (
     DELETIONS,
     MOVES,
     NO_EFFECT,
+    RATE_LIMITS,
     REMOVALS,
     RESCHEDULES,
+    RESERVATION,
     REVIVALS,
     TICK,
     TRANSIT,
@@ -33,7 +35,7 @@ from tests.simulator.history import (
     Run,
     Stay,
 )
-from tests.simulator.plan import MAIN, MAX_PAUSES, PAUSE, SYNC, is_exclusive
+from tests.simulator.plan import KEY_LIMITED, MAIN, MAX_PAUSES, PAUSE, SYNC, is_exclusive
 
 
 def nothing_crashes(facts: Facts) -> Iterator[str]:
@@ -228,15 +230,27 @@ def default_jobs_have_their_process(facts: Facts) -> Iterator[str]:
 def repeated_pauses_are_bounded(facts: Facts) -> Iterator[str]:
     """`RateLimited` pauses others `max_pauses` times per job. Then the job waits alone, twice as long each time."""
     for job in facts.jobs.values():
-        refused = [run for run in job.runs if run.outcome == "rate_limited"]
+        refused = [run for run in job.runs if run.outcome in RATE_LIMITS]
         # The server has certainly counted these runs. A fault may have lost the acknowledgement of any other.
         certain = [run for run in refused if facts.allowed_verdicts(run) == {"wait"} and facts.due_after(run)]
         for index, run in enumerate(certain):
             min_count = sum(not job.underwent(REVIVALS, each.start, run.start) for each in certain[:index])
             counts = range(min_count, refused.index(run) + 1)
-            allowed = {None if count < MAX_PAUSES else PAUSE * 2 ** (count - MAX_PAUSES) for count in counts}
+            allowed = {wait for count in counts for wait in _lone_waits(run, count)}
             if facts.lone_wait(run) not in allowed:
                 yield f"{job} waited alone for {facts.lone_wait(run)} at {run.end:.3f}, not for one of {allowed}"
+
+
+def _lone_waits(run: Run, earlier_pauses: int) -> set[float | None]:
+    """Return for how long a job may wait alone after `RateLimited`. With None, it keeps its place instead."""
+    wait = None if earlier_pauses < MAX_PAUSES else PAUSE * 2 ** (earlier_pauses - MAX_PAUSES)
+    if run.outcome != KEY_LIMITED:
+        return {wait}
+    if "limit" not in run.declared:
+        return {wait or PAUSE}
+    if wait is None or "ordered" in run.declared["limit"]:
+        return {None}
+    return {wait, max(wait, PAUSE + RESERVATION)}  # It stays away until another job has tried.
 
 
 def jobs_do_not_start_early(facts: Facts) -> Iterator[str]:

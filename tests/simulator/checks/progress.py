@@ -13,6 +13,7 @@ from tests.simulator.checks.facts import (
     RECOVERY,
     RESERVATION,
     REVIVALS,
+    SWEEP,
     TICK,
     TRANSIT,
     WORKFLOWS,
@@ -23,6 +24,7 @@ from tests.simulator.checks.facts import (
     batch_wait,
     delay,
     is_debounced,
+    limit_key,
     option,
     overlaps,
     parse_rate,
@@ -30,6 +32,7 @@ from tests.simulator.checks.facts import (
     unique_key,
     uniqueness,
 )
+from tests.simulator.checks.keys import Key
 from tests.simulator.checks.periods import Period, crowded, gaps, within
 from tests.simulator.history import ChildRun, Run, Stay
 from tests.simulator.plan import (
@@ -49,8 +52,6 @@ _MAX_IDLE = 0.7
 """A busy worker looks for due jobs twice per second, with jitter."""
 _POLL = 2.1 + TRANSIT
 """How long an idle worker that has missed a wake-up takes to fetch: `poll_interval`, and the server's timer."""
-_SWEEP = 1.0
-"""How often workers look for gates that an operator has changed, and for jobs that await their hooks."""
 _FETCH_PAUSE = 1.0
 """How long a worker claims less after it has released a job for lack of a process."""
 _RECHECK = 5
@@ -119,7 +120,7 @@ def _reasons(facts: Facts, job: Job, stay: Stay, busy: list[Period]) -> Iterator
             yield from _operator_limits(facts, job.origin.call.task, stay.queue, stay.shard)
             yield from _declared_limits(facts, job, stay) if ":" in stay.gate else ()
         case _ if stay.wait == "hooks":
-            yield stay.start, stay.start + _SWEEP  # Limit: periodic checks.
+            yield stay.start, stay.start + SWEEP  # Limit: periodic checks.
             if facts.worker_faults(stay.start, stay.start + TRANSIT):
                 yield stay.start, stay.start + _HELD_TICK  # Limit: worker faults.
         case _ if stay.wait == "workflow":
@@ -349,7 +350,10 @@ def _declared_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
     rivals = [other for other in facts.jobs.values() if _gates(facts, other, stay) & gates]
     claims = _claims(rivals, stay.shard)
     for other in rivals:  # A worker does not advance a limit that it lacks. Limit: changed rules.
-        yield from ((end, end + RESERVATION + _SWEEP) for end in _ends_under_another_rule(facts, other))
+        yield from ((end, end + RESERVATION + SWEEP) for end in _ends_under_another_rule(facts, other))
+    for (queue, gate), key in Key.all(facts).items():
+        if queue == stay.queue and gate in gates:
+            yield from key.closed(claims)
     for limit, start, end in facts.declared_limits(task):
         yield from within(start, end, _exhausted(facts, limit, claims))
         yield from within(start, end, _used_quotas(facts, job, stay, limit, claims))
@@ -358,7 +362,7 @@ def _declared_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
         if "ordered" in limit:
             yield from within(start, end, _earlier_in_line(facts, job, rivals, limit))
         if not limit or limit.get("name", task) != stay.gate.partition(":")[0]:  # Limit: changed rules.
-            yield start, facts.deployed_by(start) + _REMOVED_LIMIT + _SWEEP
+            yield start, facts.deployed_by(start) + _REMOVED_LIMIT + SWEEP
     yield from _sweeps(rivals)
 
 
@@ -375,7 +379,7 @@ def _operator_limits(facts: Facts, task: str, queue: str, shard: str) -> list[Pe
 
 def _sweeps(rivals: list[Job]) -> Iterator[Period]:
     """Yield when an operator had just deleted or moved a job of the same limit. Limit: periodic checks."""
-    return ((each.start, each.end + _SWEEP) for job in rivals for each in job.underwent((*DELETIONS, *MOVES)))
+    return ((each.start, each.end + SWEEP) for job in rivals for each in job.underwent((*DELETIONS, *MOVES)))
 
 
 def _ends_under_another_rule(facts: Facts, job: Job) -> Iterator[float]:
@@ -396,7 +400,7 @@ def _gates(facts: Facts, job: Job, waiting: Stay) -> set[object]:
     """Return the limits and keys that a job may have had during a wait. Limit: changed rules."""
     task = job.origin.call.task
     return {
-        (limit.get("name", task), "key" in limit and call.call.key, "per_lane" in limit and lane)
+        limit_key(limit, call.call, lane)
         for limit, _, _ in facts.declared_limits(task, job.origin.start, waiting.end)
         for call in facts.possible_calls(job)
         for lane in {stay.lane for stay in job.stays if stay.start <= waiting.end}

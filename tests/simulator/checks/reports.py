@@ -14,6 +14,7 @@ from tests.simulator.checks.facts import (
     REMOVALS,
     RESCHEDULES,
     REVIVALS,
+    SNOOZES,
     TICK,
     TRANSIT,
     WORKFLOWS,
@@ -63,7 +64,7 @@ _SETTINGS = re.compile(
 _SWEPT_LATER = re.compile(
     r"emq:\{.*\}:(de:.*|job:.*:result|unique|tags.*|workflow.*|gates|gate:holders:.*|throttled|notices:.*"
     r"|expiries|(gate:)?bucket.*|gate:quota:.*|gpauses|gpaused_by|pause:.*|relayed:.*|moved_in:.*|handover:.*"
-    r"|results.*|job:.*:output(:end)?|outputs.*)"
+    r"|results.*|job:.*:output(:end)?|outputs.*|gate_pauses|gate_pause_info)"
 )
 _SUBSCRIPTIONS = re.compile(r"emq:\{.*\}:(subscribed:.*|expiries)")
 """With hooks, the worker that cleans up renews these."""
@@ -146,7 +147,7 @@ def hooks_report_each_end(facts: Facts) -> Iterator[str]:
             if stay.is_expired:
                 has_failed = "last_error" in job.origin.call.options or bool(job.lost_claims(0, stay.start))
                 stored["dead"] += has_failed or any(
-                    run.start <= stay.start and run.outcome not in ("snooze", "rate_limited") for run in job.runs
+                    run.start <= stay.start and run.outcome not in SNOOZES for run in job.runs
                 )
         for name, verdict in _HOOKS.items():
             if not healthy[verdict] <= hooks[job.id, name] <= stored[verdict]:
