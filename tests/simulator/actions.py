@@ -34,8 +34,8 @@ class Request(NamedTuple):
         return self.event.task or ""
 
     @property
-    def key(self) -> int | None:
-        return self.event.options.get("key")
+    def key(self) -> object:
+        return self.event.options.get("key", [])
 
     @property
     def ms(self) -> int:

@@ -1,7 +1,7 @@
 """The promises about limits, pauses, order and batches."""
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import combinations, groupby, pairwise, permutations
 from math import inf
 from typing import Any
@@ -26,11 +26,13 @@ from tests.simulator.checks.facts import (
     quotas,
     unique_key,
 )
+from tests.simulator.checks.periods import Period, within
 from tests.simulator.history import Enqueue, Run, Stay
-from tests.simulator.plan import MAIN, Options
+from tests.simulator.plan import MAIN, PAUSE, Options
 
 _TOKEN_LIFE = 0.07
 """A token is valid for 50 ms, and has to reach its worker."""
+_RATE_NOTICE = 10
 
 
 def concurrency_limits_hold(facts: Facts) -> Iterator[str]:
@@ -57,8 +59,12 @@ def rate_limits_hold(facts: Facts) -> Iterator[str]:
     """Jobs start no more often than a key, task, lane or queue allows. Two releases stay within the higher rate."""
     for subject, rate, runs in (*_limited_runs(facts, "rate"), *_runs_of_all_releases(facts)):
         # A job counts when it joins its batch, and a fault can delay its token. Limit: claimed jobs.
+        known_at = _rate_known_at(facts, subject)
         times = {
-            run: run.start if facts.is_undisturbed(run) and not run.batch else facts.claimed_at(run) for run in runs
+            run: run.start
+            if facts.is_undisturbed(run) and not run.batch and facts.claimed_at(run) > known_at
+            else facts.claimed_at(run)
+            for run in runs
         }
         for since in times.values():
             for count, last in enumerate((run for run in runs if times[run] >= since), 1):
@@ -70,6 +76,16 @@ def rate_limits_hold(facts: Facts) -> Iterator[str]:
                     per_second, burst = parse_rate(_highest_rate([{"rate": rate}, *(each for each, _, _ in limits)]))
                 if count > burst + (last.start - since + _TOKEN_LIFE) * per_second:
                     yield f"{count} starts from {since:.3f} to {last.start:.3f}, but {subject} allows {rate}"
+
+
+def _rate_known_at(facts: Facts, subject: Setting | str) -> float:
+    """Return when workers apply a queue's first rate to jobs that start late. Limit: claimed jobs."""
+    if isinstance(subject, str) or subject.task:
+        return 0
+    first = min(
+        each.start for each in facts.settings if (each.name, each.queue, each.task) == ("rate", subject.queue, None)
+    )
+    return first and first + _RATE_NOTICE
 
 
 def quotas_hold(facts: Facts) -> Iterator[str]:
@@ -374,7 +390,7 @@ def _rank(facts: Facts, stay: Stay, time: float) -> tuple[int, str]:
 
 
 def limits_are_shared_by_weight(facts: Facts) -> Iterator[str]:
-    """While a lane waits at a limit, no other gets more starts, cost or worker time per weight.
+    """While a lane waits only for a limit, no other gets more starts, cost or worker time per weight.
 
     Each lane may be off by one job. Worker time is only known afterwards, so it may be off by one more job per slot.
     """
@@ -394,12 +410,31 @@ def limits_are_shared_by_weight(facts: Facts) -> Iterator[str]:
             turns = [(stay.end, -charge) for stay, charge in own.items()]
             turns += [(stay.end, charge) for stay, charge in rivals.items() if _run_of_turn(facts, stay)]
             error = sum(max(_max_charge_error(facts, stay, limits) for stay in each) for each in (own, rivals))
-            lead = 0.0
+            lead, held = 0.0, list(_turns_held_by_lane(facts, own))
             for time, group in groupby(sorted(turns), key=lambda turn: turn[0]):
                 is_waiting = any(stay.start < time < stay.end for stay in own)
+                is_waiting &= not any(start <= time <= end for start, end in held)
                 lead = max(lead + sum(charge for _, charge in group), 0) if is_waiting else 0
                 if lead > 1.01 * (max(own.values()) + max(rivals.values()) + error):
                     yield f"lane {other} was {lead:.2f} ahead of lane {lane} at {gate} at {time:.3f}"
+
+
+def _turns_held_by_lane(facts: Facts, blocked: Iterable[Stay]) -> Iterator[Period]:
+    """Yield when a job had been given its turn, and its lane's own pause or limit may have kept it from starting."""
+    for stay in blocked:
+        later = [each for each in facts.jobs[stay.job_id].stays if each.start >= stay.end]
+        claim = next((each for each in later if each.state == "active"), None)
+        end = min(claim.end, claim.start + TRANSIT) if claim else max([stay.end, *(each.end for each in later)])
+        holds = [
+            (each.start, each.end) for each in facts.settings if each.lane and each.covers(stay.queue, stay.lane, None)
+        ]
+        holds += [
+            (run.end, run.end + PAUSE + TRANSIT)
+            for run in facts.runs
+            if run.lane and run.lane == stay.lane and facts.has_paused(run)
+        ]
+        if within(stay.end, end, holds):
+            yield stay.end, end
 
 
 def _operator_limits(facts: Facts, task: str) -> list[Options]:

@@ -68,7 +68,7 @@ def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
     for job in facts.jobs.values():
         for stay in job.stays:
             is_postponed = stay.wait == "hooks" or (stay.wait == "follow" and stay is not job.stays[0])
-            if not (stay.token or is_postponed) and stay.due > (due := _due(facts, job, stay)) + TICK:
+            if not (stay.token or stay.gate or is_postponed) and stay.due > (due := _due(facts, job, stay)) + TICK:
                 yield f"{job} is scheduled for {stay.due} instead of {due:.3f}"
     for job, periods in _needless_waits(facts):
         if sum(end - start for start, end in periods) > _POLL:
@@ -118,7 +118,7 @@ def _reasons(facts: Facts, job: Job, stay: Stay, busy: list[Period]) -> Iterator
         case _ if stay.gate:
             yield from (*busy, *_queue_limits(facts, stay))
             yield from _operator_limits(facts, job.origin.call.task, stay.queue, stay.shard)
-            yield from _declared_limits(facts, job, stay) if ":" in stay.gate else ()
+            yield from _declared_limits(facts, job, stay)
         case _ if stay.wait == "hooks":
             yield stay.start, stay.start + SWEEP  # Limit: periodic checks.
             if facts.worker_faults(stay.start, stay.start + TRANSIT):
@@ -347,6 +347,7 @@ def _closed_periods(facts: Facts, queue: str, shard: str, lane: str | None, own_
 def _declared_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
     """Yield when the limit in the code of a job's task had no room for the job."""
     task, gates = job.origin.call.task, _gates(facts, job, stay)
+    name, is_declared, _ = stay.gate.partition(":")
     rivals = [other for other in facts.jobs.values() if _gates(facts, other, stay) & gates]
     claims = _claims(rivals, stay.shard)
     for other in rivals:  # A worker does not advance a limit that it lacks. Limit: changed rules.
@@ -361,7 +362,7 @@ def _declared_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
             yield from within(start, end, _turns_of_costly_jobs(facts, stay, rivals, limit))
         if "ordered" in limit:
             yield from within(start, end, _earlier_in_line(facts, job, rivals, limit))
-        if not limit or limit.get("name", task) != stay.gate.partition(":")[0]:  # Limit: changed rules.
+        if is_declared and (not limit or limit.get("name", task) != name):  # Limit: changed rules.
             yield start, facts.deployed_by(start) + _REMOVED_LIMIT + SWEEP
     yield from _sweeps(rivals)
 
