@@ -25,6 +25,7 @@ from tests.simulator.history import (
     KeptFailures,
     KeptResults,
     Leftovers,
+    Lookup,
     Read,
     Run,
     Seen,
@@ -35,7 +36,22 @@ from tests.simulator.history import (
     Wait,
     Write,
 )
-from tests.simulator.plan import ALWAYS, FAILOVER, MAIN, OTHER, SYNC, Call, Event, Jump, Options, Plan, Statement
+from tests.simulator.plan import (
+    ALWAYS,
+    FAILOVER,
+    KEY_LIMITED,
+    MAIN,
+    OTHER,
+    PAUSE_KEY,
+    RESUME_KEY,
+    SYNC,
+    Call,
+    Event,
+    Jump,
+    Options,
+    Plan,
+    Statement,
+)
 from tests.simulator.runner import simulate
 from tests.support.files import find_files
 
@@ -527,6 +543,86 @@ def test_a_copy_is_judged_by_the_steps_of_its_original(name: str, damage: Callab
     assert name in check(history)
 
 
+KEY_PLAN = Plan(
+    1,
+    {"a": {"limit": {"concurrency": 2, "key": "key"}}},
+    [
+        Event(0.5, "enqueue", [Call(1, "a", work=0.1, outcomes=[KEY_LIMITED] * 3)]),
+        Event(1, "enqueue_many", [Call(2, "a", work=0.2), Call(3, "a", work=3), Call(4, "a", work=0.2)]),
+        Event(1, PAUSE_KEY, task="a", options={"key": 2}),
+        Event(1.1, "enqueue_many", [Call(5, "a", key=1), Call(6, "a", key=2)]),
+        Event(5, RESUME_KEY, task="a", options={"key": 2}),
+    ],
+)
+
+KEY_BREAKS: list[tuple[str, Callable[[Facts], object]]] = [
+    ("paused_keys_do_not_start", lambda f: start_at(f, run(f, 1, 1), 1.2)),
+    ("paused_keys_do_not_start", lambda f: start_at(f, run(f, 2), run(f, 1, 2).end + 0.5)),
+    ("paused_keys_do_not_start", lambda f: start_at(f, run(f, 6), 4.5)),
+    ("one_job_tries_after_a_pause", lambda f: start_at(f, run(f, 3), run(f, 2).start + 0.1)),
+    ("another_job_tries_after_max_pauses", lambda f: change(run(f, 2), job_id=run(f, 1).job_id, token=3)),
+    ("ready_jobs_start_promptly", lambda f: change(run(f, 5), start=4, end=4.1)),
+    (LATE_START, lambda f: change(f.actions[1], start=4, end=4)),
+]
+
+
+def start_at(facts: Facts, moved: Run, time: float) -> None:
+    change(facts.claim_of(moved), start=time)
+    change(moved, start=time)
+
+
+@cache
+def history_of_keys() -> History:
+    history = simulate(KEY_PLAN)
+    assert check(history) == {}
+    return history
+
+
+@pytest.mark.parametrize(("name", "damage"), KEY_BREAKS)
+def test_a_pause_holds_back_one_key_for_as_long_as_it_lasts(name: str, damage: Callable[[Facts], object]) -> None:
+    history = deepcopy(history_of_keys())
+    damage(Facts(history))
+    assert name in check(history)
+
+
+LOOP_PLAN = Plan(
+    1,
+    {"a": {}},
+    [
+        Event(0.5, "enqueue", [Call(1, "a", steps=["iterate", "progress"], later_items=[0, 1, 2], outcomes=["error"])]),
+        Event(0.5, "enqueue", [Call(2, "a", steps=["iterate"], later_items=[7, 1, 2])]),
+    ],
+)
+
+LOOP_BREAKS: list[tuple[str, Callable[[Facts], object]]] = [
+    ("loops_skip_exactly_their_finished_items", lambda f: change(loop(f, 1), value=[0, 1, 2])),
+    ("loops_skip_exactly_their_finished_items", lambda f: change(loop(f, 1), value=[1])),
+    ("loops_skip_exactly_their_finished_items", lambda f: change(loop(f, 2), value=[1])),
+    ("loops_skip_exactly_their_finished_items", lambda f: change(loop(f, 2), items=[0, 1, 2])),
+    ("jobs_are_found_by_their_id", lambda f: change(f.history.all(Lookup)[0], state="absent")),
+    ("last_reports_are_kept", lambda f: change(f.history.all(Lookup)[0], reporter=None)),
+    ("last_reports_are_kept", lambda f: change(f.history.all(Lookup)[0], reporter=run(f, 1, 1).serial)),
+]
+
+
+def loop(facts: Facts, number: int) -> Step:
+    return facts.steps[run(facts, number, 1).serial][0]
+
+
+@cache
+def history_of_loops() -> History:
+    history = simulate(LOOP_PLAN)
+    assert check(history) == {}
+    return history
+
+
+@pytest.mark.parametrize(("name", "damage"), LOOP_BREAKS)
+def test_a_resumed_loop_is_judged_by_its_items_and_reports(name: str, damage: Callable[[Facts], object]) -> None:
+    history = deepcopy(history_of_loops())
+    damage(Facts(history))
+    assert name in check(history)
+
+
 def test_a_start_is_either_late_or_a_failure() -> None:
     for name, other in permutations((LATE_START, "ready_jobs_start_promptly")):
         history = deepcopy(real_history())
@@ -539,7 +635,14 @@ def test_the_real_history_passes() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", sorted({*BREAKS, *CHECKS.keys() - dict(FAILOVER_BREAKS + STOP_BREAKS + KILL_BREAKS + RERUN_BREAKS)})
+    "name",
+    sorted(
+        {
+            *BREAKS,
+            *CHECKS.keys()
+            - dict(FAILOVER_BREAKS + STOP_BREAKS + KILL_BREAKS + RERUN_BREAKS + KEY_BREAKS + LOOP_BREAKS),
+        }
+    ),
 )
 def test_a_check_fails_when_its_promise_is_broken(name: str) -> None:
     history = real_history(of_program="programs" in name or "undos" in name)

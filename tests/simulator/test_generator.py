@@ -79,6 +79,7 @@ CLIENTS: dict[type, Exclusions] = {
     AsyncJobs: {
         READS: "browse counts is_paused logs metrics",
         WORKERS: "promote reap",
+        "Called by `resume_key`": "resume_key_by_id",
         LOW_LEVEL: "update_data",
         "Ends every promise about the queue, so it can only end a plan": "obliterate",
     },

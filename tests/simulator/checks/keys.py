@@ -116,7 +116,7 @@ def _gate_of_action(facts: Facts, action: Action) -> Gate | None:
     if event.do not in (PAUSE_KEY, RESUME_KEY) or event.task is None or action.verdict == "refused":
         return None
     call = Call(0, event.task, event.options.get("key", 0))
-    return limit_key(facts.plan.tasks[event.task].get("limit", {}), call, event.lane)
+    return limit_key(facts.plan.tasks[event.task].get("limit", {}), call, event.lane or None)
 
 
 def paused_keys_do_not_start(facts: Facts) -> Iterator[str]:

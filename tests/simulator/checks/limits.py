@@ -425,16 +425,16 @@ def _turns_held_by_lane(facts: Facts, blocked: Iterable[Stay]) -> Iterator[Perio
         later = [each for each in facts.jobs[stay.job_id].stays if each.start >= stay.end]
         claim = next((each for each in later if each.state == "active"), None)
         end = min(claim.end, claim.start + TRANSIT) if claim else max([stay.end, *(each.end for each in later)])
-        holds = [
-            (each.start, each.end) for each in facts.settings if each.lane and each.covers(stay.queue, stay.lane, None)
-        ]
-        holds += [
-            (run.end, run.end + PAUSE + TRANSIT)
-            for run in facts.runs
-            if run.lane and run.lane == stay.lane and facts.has_paused(run)
-        ]
-        if within(stay.end, end, holds):
+        if _may_be_held_by_lane(facts, stay, stay.end, end):
             yield stay.end, end
+
+
+def _may_be_held_by_lane(facts: Facts, stay: Stay, start: float, end: float) -> bool:
+    """Return whether a job's lane had a pause or a limit on its starts in a period."""
+    settings = [each for each in facts.settings if each.lane and each.covers(stay.queue, stay.lane, None)]
+    holds = [(each.start, each.end) for each in settings if each.name != "max_backlog"]
+    pausing = [run for run in facts.runs if stay.lane and run.lane == stay.lane and facts.has_paused(run)]
+    return bool(within(start, end, [*holds, *((run.end, run.end + PAUSE + TRANSIT) for run in pausing)]))
 
 
 def _operator_limits(facts: Facts, task: str) -> list[Options]:
@@ -535,9 +535,8 @@ def _has_reservation(facts: Facts, job: Job, run: Run) -> bool:
     since = max(
         (each.end for each in job.stays if each.state == "blocked" and each.end <= stay.start), default=stay.start
     )
-    pauses = _settings_throughout(facts, "paused", (stay.queue, stay.lane, None), since, since)
     is_current = since < facts.claimed_at(run) and run.start < since + RESERVATION - TICK
-    return is_current and not any(pause.lane for pause in pauses)  # Limit: turns.
+    return is_current and not _may_be_held_by_lane(facts, stay, since, run.start)  # Limit: turns.
 
 
 def batches_fill_within_their_bounds(facts: Facts) -> Iterator[str]:
