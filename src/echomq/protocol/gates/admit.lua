@@ -207,14 +207,14 @@ for _, each in ipairs({ declared or false, operator }) do
   end
 end
 if quotas then
+  if quotas.max_cost then -- An admitted job is blocked too if it pauses its key.
+    call('HSET', job_key, 'cost', format_int(own_cost))
+  end
   if not refused_by then
     quotas.spend(own_cost)
-    call('HDEL', job_key, 'cost', 'overtaken')
-  elseif quotas.max_cost then
-    call('HSET', job_key, 'cost', format_int(own_cost))
-    if refused_by == declared and unblocked_by == gate and not standby_at then
-      call('HSET', job_key, 'overtaken', 1)
-    end
+    call('HDEL', job_key, 'overtaken')
+  elseif quotas.max_cost and refused_by == declared and unblocked_by == gate and not standby_at then
+    call('HSET', job_key, 'overtaken', 1)
   end
   quotas.save()
   needs_advance = needs_advance or declared.has_waiting
