@@ -1,5 +1,7 @@
 """Marking attempts as started, after which `reap` counts their lease expiry."""
 
+import pytest
+
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.maintenance.calls import reap
 from echomq.protocol.maintenance.records import Reaped
@@ -37,9 +39,10 @@ def test_claim_without_the_mark_counts_as_started(case: Case) -> None:
     case.assert_state(seed.copy().dead(J1, last_error=error, died_at=0).failed(1))
 
 
-def test_once_sets_the_limit_of_a_job_that_has_none(case: Case) -> None:
+@pytest.mark.parametrize("limit", [1, 4])
+def test_limit_is_set_for_a_job_that_has_none(case: Case, limit: int) -> None:
     seed = case.seed().active(J1, 1, expires=1).active(J2, 1, expires=1, max_attempts=5).active(J3, 1, expires=1)
     case.given(seed)
-    call = mark_started(case.keys, [(job_id, Token(1)) for job_id in (J1, J2, J3)], once={J1, J2})
-    marked = case.seed().active(J1, 1, expires=1, started=1, max_attempts=1).active(J3, 1, expires=1, started=1)
+    call = mark_started(case.keys, [(job_id, Token(1)) for job_id in (J1, J2, J3)], limits={J1: limit, J2: limit})
+    marked = case.seed().active(J1, 1, expires=1, started=1, max_attempts=limit).active(J3, 1, expires=1, started=1)
     case.assert_step(call, (), marked.active(J2, 1, expires=1, started=1, max_attempts=5))

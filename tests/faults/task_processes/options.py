@@ -1,5 +1,7 @@
 """Tasks that report what the options of their jobs have done. Each has a `def` and an `async def` version."""
 
+import os
+import signal
 from collections.abc import Callable
 from typing import Any
 
@@ -49,6 +51,14 @@ def save_large_checkpoint(ctx: Context) -> None:
 
 
 reports = register("report", report_third_attempt, backoff=[0.01, 0.02], timeout=60, hard_timeout=90)
+
+
+@app.task(backoff=[0.01, 0.02])
+async def kill_worker_in_second_attempt(ctx: Context) -> list[object]:
+    if ctx.attempt == 2:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return report_third_attempt(ctx)
+
 
 RETRIED_ONCE: dict[str, Any] = {"max_attempts": 2, "backoff": 0}
 failing = [

@@ -36,6 +36,13 @@ async def test_tick_listed_delays_and_removed_timeout_reach_the_task(server: Rea
             assert await (await task.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == [None, 60, True]
 
 
+@pytest.mark.extended
+async def test_crash_of_the_worker_leaves_the_listed_attempts(server: RealServer, tasks: ModuleType) -> None:
+    async with start_worker(server.url, "--max-attempts", "2", app=APP, ECHOMQ_PROCESSES=""):
+        job = await tasks.kill_worker_in_second_attempt.aenqueue()
+        assert await job.aresult(timeout=WAIT_TIMEOUT_S) == [None, None, True]
+
+
 async def test_drain_and_eager_mode_end_jobs_as_a_worker_does(server: RealServer, tasks: ModuleType) -> None:
     async with start_worker(server.url, app=APP, ECHOMQ_PROCESSES=""):
         expected = {task.name: await describe_end(await task.aenqueue()) for task in tasks.failing}

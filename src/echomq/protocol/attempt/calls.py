@@ -8,7 +8,7 @@ and the server rejects an outdated token. After `Stale` or `Gone`, the caller no
 without acknowledging.
 """
 
-from collections.abc import Container, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 from echomq._utils.validation import check_number
@@ -77,26 +77,25 @@ MARK_STARTED = Transition(
     name="mark_started",
     keys=("active",),
     args=("base",),
-    more_args=("id", "token", "once"),
+    more_args=("id", "token", "limit"),
     idempotent=True,
 )
 
 
 def mark_started(
-    keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]], *, once: Container[JobId] = ()
+    keys: QueueKeys, jobs: Sequence[tuple[JobId, Token]], *, limits: Mapping[JobId, int] | None = None
 ) -> Call[tuple[JobId, ...]]:
     """Record that attempts have started, and return the ids of the jobs that the caller no longer holds.
 
     A job that was claimed with `prefetch` may wait in the worker before it starts. If its lease expires before this
     call, that counts neither as an attempt nor as a crash.
 
-    `once` names the jobs that must not start twice. Each gets an attempt limit of 1, unless it has a limit of its own.
-    Safe to retry.
+    Each job in `limits` gets that `max_attempts`, unless it has a limit of its own. Safe to retry.
     """
     check_batch("jobs", jobs)
     args: list[Arg] = [keys.base]
     for job_id, token in jobs:
-        args += (JobId.parse(job_id), check_token(token), b"1" if job_id in once else b"")
+        args += (JobId.parse(job_id), check_token(token), limits.get(job_id, b"") if limits else b"")
     return Call(MARK_STARTED, (keys.active,), tuple(args), decode_job_ids, keys.queue)
 
 

@@ -6,7 +6,7 @@
 --   base     the queue's key prefix
 --   {id}     job id
 --   {token}  fencing token from the claim
---   {once}   1 if the job must not start twice, and otherwise empty
+--   {limit}  an attempt limit for a row that has none, or empty
 -- Reply:
 --   `[id, ...]`: jobs that were not marked because they are stale, missing, not active or corrupt
 --
@@ -14,10 +14,16 @@
 -- and loses no attempt if the worker dies meanwhile. The worker calls this script to end that exemption for jobs that
 -- it starts. The script removes the row's field `prefetched`, and copies `attempts`, the current token, to `started`.
 --
--- If a job must not start twice, but the producer did not know the task's options, the row has no attempt limit. `once`
--- then sets `max_attempts` to 1. An existing limit is not changed.
+-- `reap` applies the worker's default limit to a row without `max_attempts`, although the job's task may allow fewer or
+-- more attempts. `limit` sets that field. An existing limit is not changed.
+--@use parse_int
 --@use fence_attempts
 
+for at = more_args_at + 2, #ARGV, more_args_width do
+  if ARGV[at] ~= '' then
+    parse_int('limit', ARGV[at], 1, 999999999999999)
+  end
+end
 local accepted, reply = fence_attempts('mark_started', base, more_args_at, more_args_width, function(id)
   return redis.call('ZSCORE', active_key, id)
 end)
@@ -28,8 +34,9 @@ for i = 1, #accepted do
   -- HDEL first: it is allowed at maxmemory, and so is every write after the first.
   redis.call('HDEL', accepted[i].key, 'prefetched')
   redis.call('HSET', accepted[i].key, 'started', accepted[i].attempts)
-  if ARGV[accepted[i].pos + 2] == '1' then
-    redis.call('HSETNX', accepted[i].key, 'max_attempts', 1)
+  local limit = ARGV[accepted[i].pos + 2]
+  if limit ~= '' then
+    redis.call('HSETNX', accepted[i].key, 'max_attempts', limit)
   end
 end
 return reply

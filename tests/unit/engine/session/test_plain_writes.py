@@ -65,7 +65,6 @@ READABLE_ARGS = {
     "list_failures": "set",
     "list_schedules": "after_name unfired",
     "list_workflows": "state",
-    "mark_started": "once",
     "overview": "exact",
     "pump": "target sequence",
     "read_history": "before ids",

@@ -203,7 +203,7 @@ class FakeApp:
     async def reserve_start(self, job: JobId, token: Token, *, held_ms: int) -> int:
         return 0
 
-    async def mark_started(self, jobs: Sequence[tuple[JobId, Token]], *, once: object) -> list[JobId]:
+    async def mark_started(self, jobs: Sequence[tuple[JobId, Token]], *, limits: object) -> list[JobId]:
         return []
 
     async def reap(self, *, limit: int, max_attempts: int, max_crashes: int) -> Reaped:

@@ -132,9 +132,9 @@ CASES: tuple[CallCase, ...] = (
     call_case(clear_crashes(KEYS, JOB, TOKEN), "$", (3,), (1, Updated(JOB)), (-1, Gone(JOB)), (STALE, Stale(JOB))),
     call_case(mark_stopping(KEYS, [(JOB, TOKEN)]), "active", (BASE, JOB, 3), ([], ()), ([JOB.encode()], (JOB,))),
     call_case(
-        mark_started(KEYS, [(JOB, TOKEN)], once={JOB}),
+        mark_started(KEYS, [(JOB, TOKEN)], limits={JOB: 1}),
         "active",
-        (BASE, JOB, 3, b"1"),
+        (BASE, JOB, 3, 1),
         ([], ()),
         ([JOB.encode()], (JOB,)),
     ),

@@ -126,7 +126,7 @@ class JobPreparer:
         self._isolation = resources.isolation
         self._rng = resources.rng
         self._info_loader = _AttemptInfoLoader(queue)
-        self._start_reporter = _StartReporter(queue)
+        self._start_reporter = _StartReporter(queue, self._options.max_attempts)
         self._unlimited_until = 0.0
         self._last_decodes: dict[str, asyncio.Future[None]] = {}
 
@@ -272,7 +272,7 @@ class JobPreparer:
         That applies in these cases:
 
         - The job has been claimed before.
-        - The job may only run once or crash once, or its limit of attempts is unknown (`Worker.raw`).
+        - The job or the worker allows only one attempt or one crash, or the job's limit is unknown (`Worker.raw`).
         - The lease has run out, so another worker may have the job.
         - The job can expire. Past its expiry, a unique job only blocks duplicates if the server knows that it is
           running. The payload does not show whether a job is unique, so this applies to every job that can expire.
@@ -281,7 +281,7 @@ class JobPreparer:
             return False
         if job.token > 1 or job.request is None or job.start_deadline is not None:
             return True
-        return _has_stalled(job) or job.max_attempts == 1 or self._options.max_crashes == 1
+        return _has_stalled(job) or 1 in (job.max_attempts, self._options.max_attempts, self._options.max_crashes)
 
     async def _mark_started(self, job: ActiveJob) -> None:
         jobs = [member for member in job.members if member.lease.is_provisional]
@@ -632,13 +632,21 @@ class _AttemptInfoLoader(_CoalescedRequest[AttemptInfo | None]):
 class _StartReporter(_CoalescedRequest[bool]):
     """Marks jobs as started, and tells for each whether the worker still holds it."""
 
+    def __init__(self, queue: QueueResources, default_limit: int) -> None:
+        super().__init__(queue)
+        self._default_limit = default_limit
+
+    def _needs_limit(self, job: ActiveJob) -> bool:
+        """Return whether the worker's default limit would give the wrong outcome if this attempt's lease expired."""
+        return job.starts_once or job.counted_attempts >= self._default_limit < (job.max_attempts or 0)
+
     async def _send(self, jobs: Sequence[ActiveJob]) -> list[bool]:
         attempts, rejected = [(job.job_id, job.token) for job in jobs], set[JobId]()
-        once = {job.job_id for job in jobs if job.starts_once}
+        limits = {job.job_id: job.max_attempts for job in jobs if job.max_attempts and self._needs_limit(job)}
         try:
             for start in range(0, len(attempts), MAX_BATCH_SIZE):
                 batch = attempts[start : start + MAX_BATCH_SIZE]
-                rejected.update(await self._queue.run(mark_started, batch, once=once))
+                rejected.update(await self._queue.run(mark_started, batch, limits=limits))
         except EchoMQError as error:
             self._queue.writes.record_failure("job starts", error)
             raise

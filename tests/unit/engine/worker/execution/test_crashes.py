@@ -55,7 +55,7 @@ class Claims:
     async def wait_for_running(self, count: int) -> None:
         await wait_until(lambda: len(self.running) == count)
 
-    async def mark_started(self, jobs: Sequence[tuple[JobId, Token]], *, once: object) -> list[JobId]:
+    async def mark_started(self, jobs: Sequence[tuple[JobId, Token]], *, limits: object) -> list[JobId]:
         self.marked.append([token for _, token in jobs])
         reply = self.replies.pop(0) if self.replies else []
         if isinstance(reply, Exception):
