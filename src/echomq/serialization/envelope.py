@@ -136,6 +136,8 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         compression: The format of the arguments, if they are compressed.
         expires_at: The deadline for starting the job, in Unix milliseconds on the server clock.
         scheduled: Whether this is the payload of a schedule, so that the job's row has its tick.
+        tick: The Unix time in milliseconds and the time zone of a tick, for a job whose row does not have them. That
+            is a scheduled job in the history, or a rerun of a scheduled job.
         expires_in_ms: For the job of a schedule, the deadline for starting it, counted from its tick.
         timeout_ms: Overrides the task's timeout. `NO_TIMEOUT_MS` removes it.
         grace_ms: Overrides the time from the task's timeout to its hard timeout.
@@ -163,6 +165,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     compression: str | None = None
     expires_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     scheduled: bool = False
+    tick: tuple[Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)], str] | None = None
     expires_in_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
     timeout_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
     grace_ms: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
@@ -405,6 +408,15 @@ def mark_scheduled(payload: bytes) -> bytes:
     """Return a valid envelope for the jobs of a schedule. Unknown keys are preserved."""
     encoding = decode_envelope(payload)[1]
     return encode(encoding, {**split_map(encoding, payload), "scheduled": True})
+
+
+def add_tick(payload: bytes, at_ms: int, zone: str) -> bytes:
+    """Return an envelope that has the tick of its job. Any other payload is returned unchanged."""
+    try:
+        encoding = decode_envelope(payload)[1]
+        return encode(encoding, {**split_map(encoding, payload), "tick": (at_ms, zone)})
+    except (DecodeError, msgspec.DecodeError, UnicodeError):
+        return payload
 
 
 def copy_payload(payload: bytes, *, tags: Sequence[str], headers: Mapping[str, str], by_name: bool) -> bytes:

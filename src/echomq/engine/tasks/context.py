@@ -385,7 +385,7 @@ class Context:
         """The tick for which a schedule has created the job, however late the job runs. None for any other job.
 
         It is in the time zone of the cron schedule, so `ctx.scheduled_at.date()` is the local date. For an interval, it
-        is in UTC. It is the same for every attempt. If the schedule was run on request, it is the time of the request.
+        is in UTC. Retries and reruns keep it. If the schedule was run on request, it is the time of the request.
         """
         return self._job.scheduled_at
 

@@ -239,7 +239,7 @@ class Tick(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         at_ms: The Unix time.
         zone: The name of the schedule's time zone.
-        identity: Identifies the schedule and the time. None if the schedule was run on request.
+        identity: Identifies the schedule and the time. None if the schedule was run on request, or the job is a rerun.
     """
 
     at_ms: int
@@ -386,6 +386,8 @@ class ActiveJob(AttemptState):
             self.request, self.task_name, self.timeout_ms = request, request.definition.name, request.timeout_ms
             self.max_attempts = self.max_attempts or request.max_attempts
             self.is_interruptible = request.definition.is_interruptible
+            if request.envelope.tick is not None:
+                self.tick = Tick(*request.envelope.tick, identity=None)
 
     @property
     def attempt(self) -> int:

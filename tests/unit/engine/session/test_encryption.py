@@ -118,6 +118,7 @@ def test_every_envelope_field_is_readable_or_private_on_purpose() -> None:
     assert set(Envelope.__struct_encode_fields__) ^ _READABLE_FIELDS == {
         "args",
         "headers",
+        "tick",
         "unauthenticated",
         "untyped",
         "withheld",

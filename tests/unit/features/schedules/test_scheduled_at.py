@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from echomq import Context, Cron, Fail, MisfirePolicy, Retry
+from echomq import Context, Cron, EchoMQ, Fail, JobId, MisfirePolicy, Retry
 from echomq.app import state_of
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import QueueKeys
@@ -78,6 +78,30 @@ def test_row_without_a_zone_takes_that_of_its_schedule(reports: Reports) -> None
     assert isinstance(connector, MemorySyncConnector)
     assert connector._server.command((b"HDEL", QueueKeys("default").job(job.job_id), b"zone")) == 1
     assert reports.run_after(days=1) == [NIGHTS[0], NIGHTS[0], NIGHTS[1]]
+
+
+@pytest.mark.parametrize("keys", [None, f"{'ab' * 32},hash:{'cd' * 32}"], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_rerun_keeps_the_time_and_gets_new_idempotency_keys(keys: str | None, *, is_dead: bool) -> None:
+    seen: list[tuple[JobId, str | None, str]] = []
+    with memory_app(EchoMQ(encryption_keys=keys), clock=ManualClock(datetime(2030, 5, 1, 12, tzinfo=UTC))) as test:
+
+        def send(ctx: Context) -> None:
+            seen.append((ctx.job_id, ctx.scheduled_at and ctx.scheduled_at.isoformat(), ctx.idempotency_key("mail")))
+            if is_dead and len(seen) == 1:
+                raise Fail("broken")
+
+        @test.app.task(name="report")
+        def report(ctx: Context) -> None:
+            ctx.step("send", lambda: send(ctx))
+
+        test.app.schedule("nightly", report.message(), cron="30 0 * * *", tz=TOKYO)
+        test.run_for(timedelta(hours=6), raise_errors=False)
+        for from_step in ("send" if is_dead else None, None):  # The second rerun copies the copy.
+            assert test.app.bulk().rerun([seen[-1][0]], from_step=from_step, force=True).changed == 1
+            test.drain()
+    assert [time for _, time, _ in seen] == NIGHTS[:1] * 3
+    assert len({key for _, _, key in seen}) == 3
 
 
 def test_interval_is_in_utc(reports: Reports) -> None:

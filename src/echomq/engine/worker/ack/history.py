@@ -33,7 +33,7 @@ from echomq.protocol.retention.records import HistoryLimits
 from echomq.protocol.steps.records import Record
 from echomq.serialization.celery_calls import summarize_celery_call
 from echomq.serialization.encryption import Keyring
-from echomq.serialization.envelope import encrypt_payload
+from echomq.serialization.envelope import add_tick, encrypt_payload
 from echomq.serialization.history import (
     StoredAttempt,
     StoredCompletion,
@@ -130,6 +130,8 @@ class HistoryWriter:
                 continue
             payload = job.payload if mode is True else summarize_celery_call(job.payload or b"")
             result = getattr(ack.action, "result", None)
+            if job.tick is not None and payload and mode is True:  # A rerun needs the tick, and the row is deleted.
+                payload = add_tick(payload, job.tick.at_ms, job.tick.zone)
             if payload is not None and len(payload) > max_bytes:
                 payload = None
             request = job.request

@@ -48,6 +48,7 @@ from echomq.protocol.tags import MAX_TAGS
 from echomq.serialization.envelope import (
     RERUN_HEADER,
     RERUN_STEPS_HEADER,
+    add_tick,
     copy_payload,
     decode_envelope,
     peek_task_name,
@@ -294,6 +295,8 @@ class SyncRerun:
             headers[RERUN_STEPS_HEADER] = OriginalSteps.of(plan).encode()
         payload = copy_payload(job.payload or b"", tags=tags, headers=headers, by_name=row is None)
         if row is not None:
+            if row.tick_ms is not None:
+                payload = add_tick(payload, row.tick_ms, row.tick_zone or "UTC")
             key = UniqueKey(row.dedup_id) if row.dedup_id and row.unique_rule == UniqueRule.FINISHED else None
             return NewJob(job_id, payload, row.max_attempts, row.lane, row.priority, unique=key, limiter=row.limiter)
         # Concurrent reruns derive the same key. Once a copy has completed, a forced rerun gets a new key from its id.
