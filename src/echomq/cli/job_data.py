@@ -13,7 +13,7 @@ import msgspec
 
 from echomq._utils.redaction import ENCRYPTED, REDACTED, Redactor, redact
 from echomq.cli.output import JsonValue, Record, bytes_fields
-from echomq.engine.tasks.status import decode_progress_data
+from echomq.engine.tasks.progress import decode_progress_data
 from echomq.errors import DecodeError
 from echomq.serialization.encryption import is_encrypted
 from echomq.serialization.envelope import (

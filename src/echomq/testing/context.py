@@ -19,9 +19,8 @@ from echomq.app import EchoMQ
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.context import Context, Loop, Signal, StepRunner
 from echomq.engine.tasks.lifespans import LifespanResources
-from echomq.engine.tasks.progress import ProgressReports
+from echomq.engine.tasks.progress import ProgressReports, decode_progress_data
 from echomq.engine.tasks.retry import Fail, Retry
-from echomq.engine.tasks.status import decode_progress_data
 from echomq.errors import InvalidOptionError, StepFailedError
 from echomq.features.output.chunks import cut_log_line, decode_chunk_value, encode_chunk_value
 from echomq.features.steps.iteration import check_item, check_iterable

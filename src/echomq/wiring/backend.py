@@ -15,12 +15,13 @@ import asyncio
 import math
 from collections.abc import AsyncGenerator, Generator
 from contextlib import aclosing, suppress
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from echomq._utils.blocking import blocking_client
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import limit_wait
+from echomq._utils.lazy import cached_attribute, import_before_fork
 from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.results import diagnostics
 from echomq.engine.session.results.common import MAX_POLL_INTERVAL_S, TerminalState
@@ -78,6 +79,8 @@ from echomq.wiring.enqueue_aio import AsyncEnqueueClients
 
 if TYPE_CHECKING:
     from echomq.features.lookup.backend import LookupBackend
+
+import_before_fork("echomq.features.lookup.backend")  # See `ClientBackend.lookup`.
 
 
 class ClientBackend:
@@ -219,7 +222,7 @@ class ClientBackend:
         outcome = decrypt_verdict(self.sessions.keyring, state or await self._afinal_check(handle))
         return await self.aio.read_outcome(handle, outcome)
 
-    @cached_property
+    @cached_attribute
     def lookup(self) -> "LookupBackend":
         """The backend of the handles that know only an id. Imported on first use, because few workers need it."""
         from echomq.features.lookup import backend, finder_aio, finder_sync, requests_aio, requests_sync  # noqa: PLC0415

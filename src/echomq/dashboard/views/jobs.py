@@ -22,8 +22,9 @@ from echomq.client import AsyncJobs
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data, output_data
 from echomq.dashboard.web import CANCEL_REASON, ActionResult, action, get_app, int_param, render, text_param, url
+from echomq.engine.tasks.progress import decode_progress_data
 from echomq.engine.tasks.states import JobState
-from echomq.engine.tasks.status import decode_progress_data, parse_progress
+from echomq.engine.tasks.status import parse_progress
 from echomq.errors import COMPENSATED, ServerError, ending_detail, is_expiry
 from echomq.features.admin.inspection.queues import JobDetails, redact_errors
 from echomq.features.history.record import error_group, has_due_time, is_tombstone, list_attempts, summarize_error

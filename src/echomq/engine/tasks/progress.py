@@ -1,4 +1,4 @@
-"""Encodes the progress that a task reports. No I/O.
+"""Encodes the progress that a task reports, and decodes the data of a report. No I/O.
 
 A report is a JSON object with the optional fields `fraction`, `message` and `value`, which holds the report's data.
 """
@@ -12,10 +12,11 @@ import msgspec
 
 from echomq._utils.text import to_text
 from echomq._utils.validation import to_plain_number
+from echomq.engine.tasks.status import parse_progress
 from echomq.errors import InvalidOptionError
 from echomq.protocol.validation import MAX_PROGRESS_DATA_BYTES
 from echomq.serialization.codecs import describe_codec_error, encode
-from echomq.serialization.durable import encode_unchecked
+from echomq.serialization.durable import decode_unchecked, encode_unchecked
 from echomq.serialization.roundtrip import field_names
 from echomq.serialization.tags import TypeRegistry
 
@@ -94,6 +95,16 @@ def encode_yielded(task_name: str, value: object) -> bytes:
     except Exception as error:
         problem = f"{task_name} yielded {type(value).__name__}, which cannot be encoded: {describe_codec_error(error)}"
         return encode_progress(None, problem)
+
+
+def decode_progress_data(report: str | bytes | None, types: TypeRegistry) -> Any:
+    """Return the data of a progress report with its types restored, or None if the report has no data."""
+    if (value := parse_progress(report).value) is None:
+        return None
+    try:
+        return decode_unchecked(msgspec.json.encode(value), types)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return value
 
 
 def _is_structured(message: object) -> bool:

@@ -27,7 +27,6 @@ from echomq.protocol.gates.records import Blocker
 from echomq.protocol.ids import JobId
 from echomq.protocol.steps.records import Journal, Suspension
 from echomq.protocol.workflows.records import NodeState, WorkflowInfo, WorkflowState
-from echomq.serialization.tags import TypeRegistry
 
 TEST_SERVER: Final = "the test server"
 """The value of `JobStatus.server` while the application is under test."""
@@ -305,18 +304,6 @@ def parse_progress(report: str | bytes | None) -> Progress:
         message if isinstance(message, str) else None,
         fields.get("value"),
     )
-
-
-def decode_progress_data(report: str | bytes | None, types: TypeRegistry) -> Any:
-    """Return the data of a progress report with its types restored, or None if the report has no data."""
-    if (value := parse_progress(report).value) is None:
-        return None
-    from echomq.serialization.durable import decode_unchecked  # noqa: PLC0415 - most producers never need it
-
-    try:
-        return decode_unchecked(msgspec.json.encode(value), types)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return value
 
 
 def _describe_workflow(info: WorkflowInfo) -> WaitReason:

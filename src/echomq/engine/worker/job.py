@@ -448,7 +448,7 @@ class ActiveJob(AttemptState):
     def reports(self) -> "ProgressReports":
         """Encodes the progress reports of this attempt, created on first use."""
         if self._reports is None:
-            from echomq.engine.tasks.progress import ProgressReports  # noqa: PLC0415 - most jobs report nothing
+            from echomq.engine.tasks.progress import ProgressReports  # noqa: PLC0415 - the supervisor runs no jobs
 
             types = TypeRegistry() if self.request is None else self.request.definition.schema.types
             self._reports = ProgressReports(types)

@@ -21,8 +21,9 @@ from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.session import Session, SessionManager
 from echomq.engine.tasks.handle import JobHandle
+from echomq.engine.tasks.progress import decode_progress_data
 from echomq.engine.tasks.states import JobState
-from echomq.engine.tasks.status import JobChanged, JobEvent, JobProgressed, JobStatus, decode_progress_data
+from echomq.engine.tasks.status import JobChanged, JobEvent, JobProgressed, JobStatus
 from echomq.errors import EchoMQError
 from echomq.features.events.subscription import Subscription
 from echomq.protocol import Failed, Finished, Gone

@@ -23,6 +23,7 @@ from echomq.engine.tasks.context import Context, ContextBackend, Dependency
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.engine.tasks.progress import encode_yielded
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
 from echomq.engine.worker.execution.ambient import find_flask_app, new_flask_context
 from echomq.engine.worker.execution.callbacks import TaskCallbacks
@@ -360,8 +361,6 @@ def _reject_awaitable(name: str, value: object) -> object:
 
 
 async def _stream_progress(job: ActiveJob, values: AsyncIterator[object], backend: ContextBackend) -> None:
-    from echomq.engine.tasks.progress import encode_yielded  # noqa: PLC0415 - most jobs report nothing
-
     try:
         async for value in values:
             await backend.aupdate(job, encode_yielded(job.task_name, value))

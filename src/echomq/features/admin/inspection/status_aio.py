@@ -9,8 +9,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
 from echomq.engine.session.runner_aio import AsyncCallRunner
+from echomq.engine.tasks.progress import decode_progress_data
 from echomq.engine.tasks.states import JobState
-from echomq.engine.tasks.status import JobStatus, decode_progress_data
+from echomq.engine.tasks.status import JobStatus
 from echomq.features.admin.inspection.status import add_limits, add_position, status_from_row
 from echomq.features.history.lookup_aio import find_completed, find_job
 from echomq.features.history.record import stored_report

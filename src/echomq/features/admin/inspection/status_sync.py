@@ -10,8 +10,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.engine.tasks.progress import decode_progress_data
 from echomq.engine.tasks.states import JobState
-from echomq.engine.tasks.status import JobStatus, decode_progress_data
+from echomq.engine.tasks.status import JobStatus
 from echomq.features.admin.inspection.status import add_limits, add_position, status_from_row
 from echomq.features.history.lookup_sync import find_completed, find_job
 from echomq.features.history.record import stored_report
