@@ -15,6 +15,9 @@ Item = TypeVar("Item")
 MAX_PAYLOAD_BYTES: Final = 1024 * 1024
 """The default size limit of a payload, result or log line."""
 
+MAX_NODES: Final = 999_999
+"""The maximum number of nodes in a workflow, including joins. Stored indexes have six digits."""
+
 MAX_BATCH_SIZE: Final = 1000
 """The maximum number of items that one script call may process."""
 

@@ -25,9 +25,9 @@ from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.errors import DecodeError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.sizes import MAX_NODES
 from echomq.protocol.tags import TAGS_FIELD
 from echomq.protocol.validation import MAX_PRIORITY
-from echomq.protocol.workflows.calls import MAX_NODES
 from echomq.serialization.codecs import Encoding, describe_codec_error, encode, make_decoder, split_map
 from echomq.serialization.encryption import MARKER, Keyring, is_encrypted, replace_ciphertexts, undecrypted_error
 

@@ -15,7 +15,7 @@ from echomq._utils.errors import invalid_workflow_error
 from echomq.engine.tasks.message import Message, ordered_limiter
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, split_pair
-from echomq.protocol.workflows.calls import MAX_NODES
+from echomq.protocol.sizes import MAX_NODES
 from echomq.protocol.workflows.records import NewNode, NodeJob, Trigger
 from echomq.serialization.envelope import NodeInput, NodeLink
 

@@ -14,7 +14,8 @@ from msgspec import Raw
 
 from echomq.engine.tasks.arguments import fill_arguments
 from echomq.errors import DecodeError
-from echomq.protocol.workflows.calls import MAX_NODES, SEAL_SEPARATOR
+from echomq.protocol.sizes import MAX_NODES
+from echomq.protocol.workflows.calls import SEAL_SEPARATOR
 from echomq.protocol.workflows.records import NodeInfo, NodeState
 from echomq.serialization.codecs import Encoding
 from echomq.serialization.encryption import check_decrypted

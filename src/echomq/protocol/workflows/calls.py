@@ -34,7 +34,7 @@ from echomq.protocol.enqueue.calls import encode_options
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_lane
 from echomq.protocol.records import Token
-from echomq.protocol.sizes import split_batches
+from echomq.protocol.sizes import MAX_NODES, split_batches
 from echomq.protocol.steps.calls import SaveResult, decode_save_step, encode_after
 from echomq.protocol.steps.records import NewRecord
 from echomq.protocol.validation import (
@@ -60,9 +60,6 @@ from echomq.protocol.workflows.records import (
     WorkflowInfo,
     WorkflowState,
 )
-
-MAX_NODES: Final = 999_999
-"""The maximum number of nodes in a workflow, including joins. Stored indexes have six digits."""
 
 PUMP_BATCH_SIZE: Final = 500
 """The default number of flow outbox entries per `pump`."""
