@@ -83,7 +83,7 @@ def test_row_without_a_zone_takes_that_of_its_schedule(reports: Reports) -> None
 @pytest.mark.parametrize("keys", [None, f"{'ab' * 32},hash:{'cd' * 32}"], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("is_dead", [False, True])
 def test_rerun_keeps_the_time_and_gets_new_idempotency_keys(keys: str | None, *, is_dead: bool) -> None:
-    seen: list[tuple[JobId, str | None, str]] = []
+    seen: list[tuple[JobId, object, str]] = []
     with memory_app(EchoMQ(encryption_keys=keys), clock=ManualClock(datetime(2030, 5, 1, 12, tzinfo=UTC))) as test:
 
         def send(ctx: Context) -> None:
