@@ -95,10 +95,10 @@ local first, second = declared, operator
 if operator and gate == rule_name and gate ~= task .. ':' and not declared.is_ordered then
   first, second = operator, declared
 end
-local standby_at -- The gate that has unblocked the job without a reservation.
+local standby_gate -- The gate that has unblocked the job without a reservation.
 for _, each in ipairs({ declared or false, operator }) do
   if each and each.name == unblocked_by and each.has_waiting and not each.expiries[id] then
-    standby_at = try_read('ZSCORE', each.standby, id) and each
+    standby_gate = try_read('ZSCORE', each.standby, id) and each
   end
 end
 
@@ -109,11 +109,14 @@ local function has_room(each)
   local expiry = forget_holder(each, id)
   -- It is also the turn of a job on standby, but that job only gets room that has not been reserved.
   local is_unblocked = unblocked_by == each.name or (second and unblocked_by == second.name)
-  local is_reserved = expiry ~= nil or (is_unblocked and each ~= standby_at)
+  local is_reserved = expiry ~= nil or (is_unblocked and each ~= standby_gate)
   local reserved_ahead = is_reserved and 0 or each.reserved
 
-  if each.pause and (each.is_key_paused or reserved_ahead > 0 or (each.probe or id) ~= id) then
-    return false
+  if each.pause then
+    local has_other_probe = reserved_ahead > 0 or (each.probe and each.probe ~= id) -- After a pause, one job tries.
+    if each.is_key_paused or has_other_probe then
+      return false
+    end
   end
 
   local is_next
@@ -153,7 +156,7 @@ end
 -- Find the gate that refuses the job, if any.
 local refused_by
 local keeps_reservation = false -- at the first gate, while the job waits for the second
-if operator and operator.is_paused then
+if operator and operator.is_task_paused then
   refused_by = operator
 elseif first and not has_room(first) then
   refused_by = first
@@ -184,10 +187,10 @@ end
 -- Count the job at each gate. A holder's score is 0 if it runs, and otherwise the end of its reservation.
 -- If a rate or quota limits the gate and jobs are blocked, `advance_gates` has to schedule the next job right away.
 local needs_advance = false
-if standby_at and standby_at ~= refused_by then -- Otherwise `block` does this, so that no later job takes the turn.
+if standby_gate and standby_gate ~= refused_by then -- Otherwise `block` does, so no later job takes the turn.
   --@use end_standby
-  end_standby(base, standby_at.name, id)
-  charge_standby(base, standby_at, id, job.group)
+  end_standby(base, standby_gate.name, id)
+  charge_standby(base, standby_gate, id, job.group)
   needs_advance = true
 end
 for _, each in ipairs({ declared or false, operator }) do
@@ -213,7 +216,7 @@ if quotas then
   if not refused_by then
     quotas.spend(own_cost)
     call('HDEL', job_key, 'overtaken')
-  elseif quotas.max_cost and refused_by == declared and unblocked_by == gate and not standby_at then
+  elseif quotas.max_cost and refused_by == declared and unblocked_by == gate and not standby_gate then
     call('HSET', job_key, 'overtaken', 1)
   end
   quotas.save()

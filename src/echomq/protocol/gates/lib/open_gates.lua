@@ -128,7 +128,7 @@ local function open_gates(base, gates, ended, now)
 
   -- Return how many more jobs may be unblocked. A gate without a rule always has room for another job.
   local function room(gate)
-    if gate.is_paused or gate.is_key_paused then
+    if gate.is_task_paused or gate.is_key_paused then
       return 0
     elseif gate.has_no_rule then
       return 1

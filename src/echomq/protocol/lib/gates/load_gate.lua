@@ -9,9 +9,9 @@
 --   holders, waiting, line   the keys of those sets
 --   share      the key that says which lane (group of jobs) has the next turn; see add_waiting
 --   standby    the key of the jobs that were unblocked without a reservation; see begin_standby
---   concurrency, throttle, quotas, is_paused, is_ordered   the gate's rule, unless `has_no_rule` is true
+--   concurrency, throttle, quotas, is_task_paused, is_ordered   the gate's rule, unless `has_no_rule` is true
 --   pause      the gate's own pause, which may have ended; see read_gate_pause
---   is_key_paused   whether that pause is in force, whereas `is_paused` is an operator's pause of the whole task
+--   is_key_paused   whether that pause is in force
 --   probe      the id of the running job that tries first after that pause
 --   running, reserved   the numbers of valid holders of each kind
 --   expiries   the score of each valid holder by id: 0 if it is running, or else the end of its reservation
@@ -101,7 +101,7 @@ local function load_gate(base, name, now, rule)
     has_no_rule = not mode,
     concurrency = tonumber(concurrency or ''),
     throttle = load_throttle(base .. 'gate:bucket:' .. name, rate, nil, now, true),
-    is_paused = mode == 'paused',
+    is_task_paused = mode == 'paused',
     is_ordered = mode == 'block' or mode == 'skip', -- A dead job either blocks the line or is skipped.
     running = 0,
     reserved = 0,
