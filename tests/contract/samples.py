@@ -140,7 +140,6 @@ from echomq.protocol.results.calls import get_result, read_history, save_failure
 from echomq.protocol.retention.calls import (
     drop_failures,
     drop_records,
-    find_result_task,
     index_results,
     list_failures,
     measure_records,
@@ -225,11 +224,6 @@ def _with_history(case: Case, seed: Seed) -> Seed:
     return seed.list_items(case.keys.history, b"1 1 217 1 217 %b " % J3.encode()).string(
         case.keys.history + b":1", b"old"
     )
-
-
-def _indexed(case: Case) -> Seed:
-    index = case.keys.base + b"results"
-    return case.seed().fields(index, t=b"9").list_items(index + b":t", b"-1 9 %b" % J1.encode())
 
 
 def _child(case: Case, attempts: int = 1, *, expires: int = 1, **fields: bytes) -> Seed:
@@ -552,7 +546,6 @@ SAMPLES: Final = (
     Sample("repair", lambda c: (c.seed().row(J1, state=b"active", attempts=1).row(J2, state=b"dead"), repair(c.keys))),
     Sample("index_lanes", lambda c: (_lanes(c).live_lanes(RED, "emptied"), index_lanes(c.keys))),
     Sample("sweep_expired", lambda c: (c.seed().expires(c.keys.bucket, -1), sweep_expired(c.keys))),
-    Sample("find_result_task", lambda c: (_indexed(c), find_result_task(c.keys, J1))),
     Sample("index_results", lambda c: (c.seed(), index_results(c.keys, "t", [J1], size=9, ttl_ms=HOUR))),
     Sample("measure_records", lambda c: (c.seed().dead(J1), measure_records(c.keys))),
     Sample("drop_records", lambda c: (c.seed(), drop_records(c.keys, "workflows", keep_bytes=0))),

@@ -4,8 +4,8 @@
 Each step of the search asks many queues in one round trip, so the number of round trips does not depend on the number
 of queues. The steps go from the most likely place to the least likely place.
 
-The name of a completed job's task comes from the history, or else from the index of results that workers keep for the
-memory budget. If neither has the job, only the result's task mark is left, which `UnregisteredHandle` reads.
+The name of a completed job's task comes from the history. If the history lacks the job, only the result's task mark is
+left, which `UnregisteredHandle` reads.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -26,7 +26,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, parse_registered
 from echomq.protocol.monitoring.calls import list_queues
 from echomq.protocol.moves.calls import get_move
-from echomq.protocol.retention.calls import find_result_task
 from echomq.protocol.workflows.calls import get_workflow
 
 _MAX_REDIRECTS: Final = 10
@@ -135,14 +134,7 @@ class SyncFinder:
         # The server stores a running workflow like a job without a task.
         if job.task is None and self._runner.run(get_workflow(keys, job.job_id)) is not None:
             return FoundWorkflow(keys.queue)
-        task = job.task or (self._find_in_index(keys, job.job_id) if job.result else None)
-        return FoundJob(job.job_id, keys.queue, task, keys)
-
-    def _find_in_index(self, keys: QueueKeys, job_id: JobId) -> str | None:
-        found = self._runner.run(find_result_task(keys, job_id))
-        while isinstance(found, tuple):
-            found = self._runner.run(find_result_task(keys, job_id, cursor=found))
-        return found
+        return FoundJob(job.job_id, keys.queue, job.task or None, keys)
 
     def _find_workflow(self, search: SyncJobSearch, shards: Sequence[QueueKeys]) -> FoundWorkflow | None:
         verdicts = search.ask(shards, partial(get_workflow, workflow_id=search.job_id))

@@ -17,7 +17,6 @@ from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, MalformedReplyError, Reply, Transition
 from echomq.protocol.decoding import decode_bytes, decode_count_reply, decode_int, decode_text
-from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.retention.records import (
     RETAINED_KINDS,
@@ -46,34 +45,6 @@ def index_results(keys: QueueKeys, task: str, names: Iterable[str], *, size: int
     """
     numbers = check_number("ttl_ms", ttl_ms), check_number("size", size, minimum=1)
     return INDEX_RESULTS.for_queue(keys, (task.encode(), *numbers, " ".join(names).encode()), decode_count_reply)
-
-
-FIND_RESULT_TASK = Transition(
-    name="find_result_task", keys=("base",), args=("id", "task", "start"), idempotent=True, effect="read"
-)
-
-
-def find_result_task(
-    keys: QueueKeys, job_id: JobId, *, cursor: tuple[str, int] = ("", 0)
-) -> Call[str | tuple[str, int] | None]:
-    """Find the task under which `index_results` has listed a job's result. Read-only.
-
-    The verdict is the task's name, None if the result is not listed, or the `cursor` with which to continue.
-    """
-    args = JobId.parse(job_id), cursor[0].encode(), check_number("cursor", cursor[1])
-    return FIND_RESULT_TASK.for_queue(keys, args, _decode_result_task)
-
-
-def _decode_result_task(reply: Reply) -> str | tuple[str, int] | None:
-    match reply:
-        case [b"found", bytes(task)]:
-            return decode_text(task)
-        case [b"more", bytes(task), int(start)]:
-            return decode_text(task), start
-        case [b"absent"]:
-            return None
-        case _:
-            raise MalformedReplyError
 
 
 MEASURE_RECORDS = Transition(

@@ -14,8 +14,6 @@ from echomq import EchoMQ, Worker
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import ConnectionFailedError, DecodeError
-from echomq.protocol.keys import QueueKeys
-from echomq.protocol.retention.calls import index_results
 from echomq.tasks import Task
 from echomq.testing import server_app
 from tests.integration.features.lookup import web_tasks
@@ -104,23 +102,6 @@ def test_plain_result_needs_no_import(server: RealServer, queue: str) -> None:
         assert early.status().state == "pending"
         Worker(producer, [queue], max_jobs=1).run()
         assert early.result(0) == web.handle(job_id).result(0) == {"rows": [1]}
-
-
-def test_index_names_the_task_of_a_result_without_a_mark(server: RealServer, queue: str) -> None:
-    with closing(EchoMQ(server.url, retention={queue: {"history_jobs": 1}})) as app:
-        bill = define_bill(app, queue, encoding="msgpack")
-        first = bill.enqueue(20_000)
-        Worker(app, [queue], max_jobs=1).run()
-        second = bill.enqueue(1)
-        Worker(app, [queue], max_jobs=1).run()
-        record = app.history().get(first.job_id)
-        assert (record and record.task) is None
-        # The index is read in pages, so give the result an earlier task and many newer batches to follow.
-        calls = [index_results(QueueKeys(queue), task, ["a"], size=1, ttl_ms=60_000) for task in ["a", "bill"] * 600]
-        app.jobs(queue)._router.run_all(calls)
-
-        assert app.handle(first.job_id).result(0) == Invoice("x" * 20_000)
-        assert app.handle(second.job_id).result(0) == Invoice("x")
 
 
 def test_task_that_the_process_has_not_imported(

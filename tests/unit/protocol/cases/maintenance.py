@@ -31,7 +31,6 @@ from echomq.protocol.maintenance.records import LanesIndexed, MiscountedLane, Pr
 from echomq.protocol.retention.calls import (
     drop_failures,
     drop_records,
-    find_result_task,
     index_results,
     list_failures,
     measure_records,
@@ -139,14 +138,6 @@ CASES: tuple[CallCase, ...] = (
     call_case(rewind_times(KEYS), ".", (b"", 100), ([2, b""], (2, None)), ([0, b"1 5 a"], (0, b"1 5 a"))),
     call_case(rewind_schedule(KEYS, "n", due_ms=2, next_ms=1), "schedules:n schedules", (b"n", 2, 1), (1, 1)),
     call_case(sweep_expired(KEYS), ".", (100,), (4, 4)),
-    call_case(
-        find_result_task(KEYS, JOB, cursor=("t", 100)),
-        ".",
-        (JOB, b"t", 100),
-        ([b"found", b"u"], "u"),
-        ([b"more", b"u", 200], ("u", 200)),
-        ([b"absent"], None),
-    ),
     call_case(index_results(KEYS, "t", ["a", "b"], size=9, ttl_ms=7), ".", (b"t", 7, 9, b"a b"), (9, 9)),
     call_case(
         measure_records(KEYS, budget=6),
