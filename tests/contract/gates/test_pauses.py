@@ -208,6 +208,15 @@ def test_job_does_not_shorten_the_pause_of_an_operator(case: Case) -> None:
     assert worker.ask(J1) == Refused(GATE)
 
 
+def test_jobs_of_an_endless_pause_start_within_a_day_once_nothing_reads_the_pause(case: Case) -> None:
+    worker = paused_by_first_job(case)
+    worker.run(pause_gate(case.keys, GATE, duration_ms=None))
+    worker.sweep()
+    case.body.delete([case.keys.gate_pauses])  # As after a rollback to a release without pauses.
+    case.body.advance(25)
+    assert (worker.sweep(), worker.start()) == (3, [J1, J2, J3])
+
+
 def test_clock_that_goes_back_does_not_lengthen_a_pause(case: Case) -> None:
     worker = paused_by_first_job(case)
     case.body.advance(-24)

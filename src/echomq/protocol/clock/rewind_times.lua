@@ -124,7 +124,7 @@ end
 -- A gate corrects its own quotas and reservations when it is checked, so it is enough to make that check due. The score
 -- of an idle gate can be ahead for a good reason, so the reply does not count gates.
 rewind.gates = function(name, score)
-  if tonumber(call('ZSCORE', base .. 'gate_pauses', name) or '') == score then -- It is due when its pause ends.
+  if tonumber(call('ZSCORE', base .. 'gate_pauses', name) or '0') >= score then -- It is due before its pause ends.
     return nil
   end
   local is_idle = score >= idle_score(0)

@@ -29,6 +29,7 @@
 --@use try_load_lane
 --@use begin_standby
 local IDLE_CHECK_MS = 300000 -- A gate is *idle* if no job runs there or is due soon.
+local PAUSED_CHECK_MS = 86400000 -- A worker that knows no pauses would otherwise never find the gate's jobs.
 local SOON_MS = 60000
 local MAX_QUOTA_RESERVATIONS = 50 -- Each call reads their costs. More jobs follow as these are admitted.
 
@@ -219,7 +220,7 @@ local function open_gates(base, gates, ended, now)
     if call('EXISTS', gate.holders, gate.waiting, gate.line) == 0 then
       return nil
     elseif gate.is_key_paused and gate.has_waiting then
-      return gate.pause.ends_at
+      return math.min(gate.pause.ends_at, now + PAUSED_CHECK_MS)
     end
     local time = gate.has_standbys and now + SOON_MS or score_if_idle
     -- A worker that does not know the limit may run the head without advancing the gate, so check soon afterwards.
@@ -282,7 +283,7 @@ local function open_gates(base, gates, ended, now)
       call('DEL', gate.share, gate.standby)
     end
     if time then
-      call('ZADD', gates_key, time == math.huge and 'inf' or format_int(time), name)
+      call('ZADD', gates_key, format_int(time), name)
     end
     has_more = has_more or time == 0
   end
