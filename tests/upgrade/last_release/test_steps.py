@@ -181,6 +181,26 @@ with Worker(app):
         run(NEW, "-c", program.replace(".options(job_id=job.job_id)", ""), ECHOMQ_URL=server.url)
 
 
+def test_progress_that_must_not_outlive_its_job() -> None:
+    step = "Check what your progress reports contain"
+    program = """
+from echomq import Context, EchoMQ, Worker
+app = EchoMQ()
+@app.task(name="greet")
+def greet(ctx: Context) -> None:
+    ctx.progress(1, "ada@example.com")
+job = greet.enqueue()
+Worker(app, max_jobs=1).run()
+assert job.status().message is None, "it is kept"
+"""
+    with valkey_server() as server:
+        run(OLD, "-c", program, ECHOMQ_URL=server.url, ECHOMQ_NAMESPACE="old")
+        with broken_until(step, "AssertionError: it is kept"):
+            run(NEW, "-c", program, ECHOMQ_URL=server.url, ECHOMQ_NAMESPACE="broken")
+
+        run(NEW, "-c", program.replace('"greet"', f'"greet", {quote(step, "result_ttl=None")}'), ECHOMQ_URL=server.url)
+
+
 def test_jobs_that_share_module_state(tmp_path: Path) -> None:
     step, burst = "Keep threads if your jobs share state", ("-m", "echomq", "worker", "tasks:app", "--burst")
     (tmp_path / "tasks.py").write_text(SHARED_STATE, "utf-8")
