@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from tests.simulator.checker import check
+from tests.simulator.checks.facts import Facts
 from tests.simulator.history import Run
 from tests.simulator.plan import Call, Event, Options, Plan
 from tests.simulator.runner import simulate
@@ -45,3 +46,20 @@ def test_jobs_from_the_outbox_are_charged() -> None:
     events = [Event(0.5, "outbox", [Call(number, "a", cost=6)]) for number in (1, 2)]
     history = simulate(Plan(1, {"a": {"limit": COSTS}}, events))
     assert (check(history), len(history.all(Run))) == ({}, 2)
+
+
+@pytest.mark.parametrize("limits", [{"lane_concurrency": 5}, {"lane_rate": "20/s burst 20"}])
+def test_a_limit_that_a_lane_never_reaches_excuses_no_lost_turn(limits: Options) -> None:
+    weight = Event(0.4, "lanes.set_weight", lane="red", options={"weight": 10})
+    calls = [Call(number, "a", work=0.2, options={"lane": "red" if number > 3 else "blue"}) for number in range(1, 16)]
+    events = [weight, Event(0.5, "enqueue_many", calls)]
+    history = simulate(Plan(1, {"a": {"limit": {"concurrency": 1, "rate": "2/s"}}}, events, limits=limits))
+    assert check(history) == {}
+    facts = Facts(history)
+    facts.actions[0].event.options["weight"] = 1
+    assert "limits_are_shared_by_weight" in check(history)
+
+    first, last = facts.runs[0], facts.runs[-1]
+    turn = facts.jobs[last.job_id].stays[0]
+    turn.start, turn.end, turn.wait, turn.gate = first.start - 0.1, first.end, "unblocked", "a:"
+    assert "unblocked_jobs_keep_their_turn" in check(history)

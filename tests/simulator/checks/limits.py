@@ -26,7 +26,7 @@ from tests.simulator.checks.facts import (
     quotas,
     unique_key,
 )
-from tests.simulator.checks.periods import Period, within
+from tests.simulator.checks.periods import Period, crowded, within
 from tests.simulator.history import Enqueue, Run, Stay
 from tests.simulator.plan import MAIN, PAUSE, Options
 
@@ -420,21 +420,53 @@ def limits_are_shared_by_weight(facts: Facts) -> Iterator[str]:
 
 
 def _turns_held_by_lane(facts: Facts, blocked: Iterable[Stay]) -> Iterator[Period]:
-    """Yield when a job had been given its turn, and its lane's own pause or limit may have kept it from starting."""
+    """Yield when a job had been given its turn, and its lane's own pause or limit kept it from starting for a time."""
     for stay in blocked:
         later = [each for each in facts.jobs[stay.job_id].stays if each.start >= stay.end]
         claim = next((each for each in later if each.state == "active"), None)
         end = min(claim.end, claim.start + TRANSIT) if claim else max([stay.end, *(each.end for each in later)])
-        if _may_be_held_by_lane(facts, stay, stay.end, end):
+        if _was_held_by_lane(facts, stay, stay.end, end):
             yield stay.end, end
 
 
-def _may_be_held_by_lane(facts: Facts, stay: Stay, start: float, end: float) -> bool:
-    """Return whether a job's lane had a pause or a limit on its starts in a period."""
-    settings = [each for each in facts.settings if each.lane and each.covers(stay.queue, stay.lane, None)]
-    holds = [(each.start, each.end) for each in settings if each.name != "max_backlog"]
-    pausing = [run for run in facts.runs if stay.lane and run.lane == stay.lane and facts.has_paused(run)]
-    return bool(within(start, end, [*holds, *((run.end, run.end + PAUSE + TRANSIT) for run in pausing)]))
+def _was_held_by_lane(facts: Facts, stay: Stay, start: float, end: float) -> bool:
+    """Return whether a job's lane was paused, or had no slot or permit left for the job, at some time in a period."""
+    if not stay.lane:
+        return False
+    pausing = [run for run in facts.runs if (run.queue, run.lane) == (stay.queue, stay.lane) and facts.has_paused(run)]
+    holds = [(run.end, run.end + PAUSE + TRANSIT) for run in pausing]
+    others = [each for each in facts.stays if (each.shard, each.lane) == (stay.shard, stay.lane)]
+    claims = [each for each in others if each.state == "active" and (each.job_id != stay.job_id or each.start < start)]
+    # The lane's other jobs that have been given a turn at the same limit need its slots and permits first.
+    ahead = [
+        (each.start, each.end)
+        for each in others
+        if each.job_id != stay.job_id and (each.wait, each.gate) == ("unblocked", stay.gate)
+    ]
+    for setting in (each for each in facts.settings if each.lane and each.covers(stay.queue, stay.lane, None)):
+        match setting.name:
+            case "paused":
+                holds.append((setting.start, setting.end))
+            case "concurrency":
+                slots = [(claim.start, claim.end) for claim in claims]
+                holds += within(setting.start, setting.end, crowded([*slots, *ahead], setting.value))
+            case "rate":
+                per_second, burst = parse_rate(setting.value)
+                permits = _used_permits(facts, claims, 1 / per_second)
+                holds += within(setting.start, setting.end, crowded([*permits, *ahead], burst))
+    return bool(within(start - TICK, end, holds))
+
+
+def _used_permits(facts: Facts, claims: list[Stay], interval: float) -> Iterator[Period]:
+    """Yield when each permit was missing from a token bucket. A late start takes another. Limit: claimed jobs."""
+    yield from ((claim.start, claim.end) for claim in claims if claim.ended_by == "block")
+    times = [claim.start for claim in claims if claim.ended_by != "block"]
+    runs = [run for run in facts.runs if facts.claim_of(run) in claims]
+    times += [run.start for run in runs if run.start > facts.claimed_at(run) + _TOKEN_LIFE / 2]
+    refilled_at = 0.0
+    for time in sorted(times):
+        refilled_at = max(refilled_at, time) + interval
+        yield time, refilled_at
 
 
 def _operator_limits(facts: Facts, task: str) -> list[Options]:
@@ -536,7 +568,7 @@ def _has_reservation(facts: Facts, job: Job, run: Run) -> bool:
         (each.end for each in job.stays if each.state == "blocked" and each.end <= stay.start), default=stay.start
     )
     is_current = since < facts.claimed_at(run) and run.start < since + RESERVATION - TICK
-    return is_current and not _may_be_held_by_lane(facts, stay, since, run.start)  # Limit: turns.
+    return is_current and not _was_held_by_lane(facts, stay, since, run.start)  # Limit: turns.
 
 
 def batches_fill_within_their_bounds(facts: Facts) -> Iterator[str]:
