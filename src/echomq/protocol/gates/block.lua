@@ -26,12 +26,11 @@
 -- next claim ends it.
 --
 -- If the queue or lane has a rate limit, up to 100 new jobs that the gate would refuse next are blocked as well.
---@use load_attempt
+--@use load_attempt_to_block
 --@use end_lease
 --@use parse_counter
 --@use block_job
 --@use end_standby
---@use bad_counter_message
 --@use format_int
 --@use load_lane
 --@use load_concurrency
@@ -45,17 +44,9 @@
 --@use read_key
 
 local call = redis.call
-local job, status, rejection =
-  load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims', 'priority', 'cancel', 'steps', 'overtaken')
+local job, reply = load_attempt_to_block(job_key, active_key, id, token, 'unstarted_claims', 'overtaken')
 if not job then
-  return status == 'broken' and rejection or { status }
-end
-if not read_key('ZSCORE', active_key, id) then
-  return { 'stale' }
-end
-local uncounted = parse_counter(job.unspent or '0')
-if not uncounted then
-  return redis.error_reply(bad_counter_message(job_key, 'unspent'))
+  return reply
 end
 local lane = job.group and load_lane(base_key, job.group)
 local held = parse_int('held_ms', held_ms, 0)
@@ -89,7 +80,7 @@ call(
   'HSET',
   job_key,
   'unspent',
-  format_int(uncounted + 1),
+  format_int(job.uncounted + 1),
   'unstarted_claims',
   format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1)
 )

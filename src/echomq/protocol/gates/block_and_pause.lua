@@ -24,10 +24,9 @@
 -- `alone_ms`, because no other job could go first. A job that has no gate is scheduled too.
 --
 -- If the job has been cancelled and has no durable steps to clean up, it is due at once, so that the next claim ends it.
---@use load_attempt
+--@use load_attempt_to_block
 --@use end_lease
 --@use parse_counter
---@use bad_counter_message
 --@use format_int
 --@use load_lane
 --@use load_concurrency
@@ -42,17 +41,9 @@
 --@use read_key
 
 local call, base, now = redis.call, base_key, now_ms()
-local job, status, rejection =
-  load_attempt(job_key, token, 'group', 'unspent', 'rate_limits', 'priority', 'cancel', 'steps', 'gate')
+local job, reply = load_attempt_to_block(job_key, active_key, id, token, 'rate_limits', 'gate')
 if not job then
-  return status == 'broken' and rejection or { status }
-end
-if not read_key('ZSCORE', active_key, id) then
-  return { 'stale' }
-end
-local uncounted = parse_counter(job.unspent or '0')
-if not uncounted then
-  return redis.error_reply(bad_counter_message(job_key, 'unspent'))
+  return reply
 end
 local duration = parse_int('duration_ms', duration_ms, 1, MAX_GATE_PAUSE_MS)
 local delay = alone_ms and alone_ms ~= '' and parse_int('alone_ms', alone_ms, 0, MAX_GATE_PAUSE_MS)
@@ -66,7 +57,7 @@ local pause = (keeps_place or (gate and gate.probe == id)) and extend_gate_pause
 
 end_lease(active_key, base, id, job.group, lane)
 local rate_limits = (parse_counter(job.rate_limits or '0') or 0) + 1
-call('HSET', job_key, 'unspent', format_int(uncounted + 1), 'rate_limits', format_int(rate_limits))
+call('HSET', job_key, 'unspent', format_int(job.uncounted + 1), 'rate_limits', format_int(rate_limits))
 if gate then
   call('ZREM', gate.holders, id)
   -- The score 0 makes the next sweep check the gate, in case the worker dies before its `advance_gates`.
