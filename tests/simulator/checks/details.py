@@ -58,11 +58,8 @@ def _has_lost_a_node(facts: Facts, job: Job, time: float) -> bool:
 def _from_calls(facts: Facts, job: Job, listed: Listed, details: Details, time: float) -> Options:
     current = facts.enqueues[listed.number or 0]
     expected = {"max_attempts": option(current, "max_attempts")} if facts.is_certain(current) else {}
-    if expected == {"max_attempts": None} and details.max_attempts == 1:
-        # A worker stores this limit at the start, if the producer did not know it.
-        is_declared = facts.declares_one_attempt(current.call.task)
-        if is_declared and any(stay.state == "active" and stay.start <= time for stay in job.stays):
-            expected["max_attempts"] = 1
+    if expected == {"max_attempts": None} and details.max_attempts in facts.storable_limits(job, time):
+        expected["max_attempts"] = details.max_attempts
     if unique_key(job.origin) and (calls := facts.absorbed_calls(job, time)):
         until = (uniqueness(job.origin) or {}).get("until", "finished")
         expected["unique_rule"] = "debounce" if is_debounced(job.origin) else until

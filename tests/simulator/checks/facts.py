@@ -656,14 +656,20 @@ class Facts:
 
     def max_attempts(self, run: Run) -> int:
         enqueue, claim = self.enqueues[run.number], self.claim_of(run)
-        # A job that has started with a declared limit of one keeps it, even if a later release allows more attempts.
-        has_kept_one = claim is not None and claim.max_attempts == 1 and self.declares_one_attempt(enqueue.call.task)
-        declared = 1 if has_kept_one else attempt_limit(run.declared)
-        return int(option(enqueue, "max_attempts", declared))
+        # A job keeps a stored limit, even if a later release declares another.
+        stored = claim and claim.max_attempts
+        is_kept = stored in self.storable_limits(self.jobs[run.job_id], run.start)
+        return int(option(enqueue, "max_attempts", stored if is_kept else attempt_limit(run.declared)))
 
-    def declares_one_attempt(self, task: str) -> bool:
-        """Return whether any release declares `max_attempts=1` for a task."""
-        return any(deploy.tasks[task].get("max_attempts") == 1 for deploy in self.deploys)
+    def storable_limits(self, job: Job, time: float) -> set[int]:
+        """Return the declared attempt limits that a worker may have stored with a job, or its source, by a time.
+
+        A worker does so at the start of an attempt that would be recovered wrongly under the workers' default.
+        """
+        declared = {attempt_limit(deploy.tasks[job.origin.call.task]) for deploy in self.deploys}
+        claims = [stay for each in job.lineage for stay in each.stays if stay.state == "active" and stay.start <= time]
+        counted = max((claim.token - claim.uncounted for claim in claims), default=0)
+        return {limit for limit in declared if (claims and limit == 1) or counted >= MAX_ATTEMPTS < limit}
 
     def starts_once(self, run: Run) -> bool:
         """Return whether a run must not be repeated if it is cut off."""
