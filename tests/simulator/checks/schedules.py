@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from itertools import count, pairwise, takewhile
 from math import inf
 
-from tests.simulator.checks.facts import TICK, TRANSIT, Facts, overlaps, unique_key, uniqueness
+from tests.simulator.checks.facts import TICK, TRANSIT, Facts, Job, option, overlaps, unique_key, uniqueness
 from tests.simulator.history import Enqueue, Stay
-from tests.simulator.plan import FIRST_MINUTE
+from tests.simulator.plan import FIRST_MINUTE, RERUN_HEADER
 
 _POLL = 0.7
 """How long workers can take to find a due tick. Limit: periodic checks."""
@@ -24,12 +24,18 @@ def schedules_fire_once_per_tick(facts: Facts) -> Iterator[str]:
 
 
 def jobs_know_their_tick(facts: Facts) -> Iterator[str]:
-    """Each run of a schedule's job sees the tick as `ctx.scheduled_at`, however late it is. Other jobs see None."""
+    """A schedule's job and its reruns see the tick as `ctx.scheduled_at`, however late. Other jobs see None."""
     for job in facts.jobs.values():
-        expected = next((stay.tick[1] for stay in job.stays[:1] if stay.tick), None)
+        expected = _tick_of(facts, job)
         for run in job.runs:
             if run.scheduled_at != expected:
                 yield f"{job} saw the tick {run.scheduled_at} instead of {expected} at {run.start:.3f}"
+
+
+def _tick_of(facts: Facts, job: Job) -> float | None:
+    original_id = option(job.origin, "headers", {}).get(RERUN_HEADER, job.id)
+    original = facts.jobs.get(facts.history.original(original_id), job)
+    return next((stay.tick[1] for stay in original.stays[:1] if stay.tick), None)
 
 
 class _Schedule:
