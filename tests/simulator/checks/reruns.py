@@ -135,8 +135,13 @@ def _reruns(facts: Facts, copy: Job) -> list[Action]:
 def _selects(facts: Facts, action: Action, run: Run) -> bool:
     """Return whether an action selects the job of a run once that has completed."""
     if action.target or action.event.state != "completed":
-        return action.target == run.job_id
+        return _has_id(action, facts.jobs[run.job_id])
     return action.event.queue == run.queue and action.event.task in (None, facts.enqueues[run.number].call.task)
+
+
+def _has_id(action: Action, job: Job) -> bool:
+    """Return whether a rerun has a job's current id. It uses the id from the enqueue, which a move replaces."""
+    return action.target == job.id and all(stay.stored_id == job.id for stay in job.stays if stay.start < action.start)
 
 
 # Reruns from a step
@@ -240,7 +245,7 @@ def eligible_jobs_are_rerun_from_a_step(facts: Facts) -> Iterator[str]:
 
 def _selects_dead(action: Action, job: Job) -> bool:
     if action.target:
-        return action.target == job.id
+        return _has_id(action, job)
     return action.event.state in (None, "dead") and action.event.queue == job.stays[-1].queue
 
 
