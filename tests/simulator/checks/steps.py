@@ -175,8 +175,9 @@ def _concerns(facts: Facts, action: Action, event: Event) -> bool:
     """Return whether an action may have affected a workflow or one of its nodes, even one that was never listed."""
     return (
         any(
-            action.event.remote and stay.job_id not in facts.jobs and may_have_changed(action, stay)
+            stay.job_id not in facts.jobs and may_have_changed(action, stay)
             for stay in facts.stays
+            if action.event.remote or stay.start >= action.start  # A purge creates the nodes that are on their way.
         )
         or facts.events.get(action.event.job or 0) is event
         or any(action in job.actions for job in facts.jobs.values() if job.origin.call in event.calls)
