@@ -117,9 +117,9 @@ class Cron:
     """
 
     expression: str
-    timezone: str
-    dst_gap: DstGapPolicy
-    dst_fold: DstFoldPolicy
+    timezone: str = "UTC"
+    dst_gap: DstGapPolicy = DstGapPolicy.CRON
+    dst_fold: DstFoldPolicy = DstFoldPolicy.CRON
 
     def __init__(
         self,
