@@ -49,7 +49,6 @@ ALLOWED_UNBOUNDED = {
     "sweep_gates": {"full collection"},  # the same
     "hash_bytes": {"full collection"},  # one row or period
     "result_records": {"full collection"},  # one field per task that has recently stored results
-    "find_result_task": {"full collection"},  # the same
     "lanes": {"key scan"},  # one batch per call
     "find_unindexed_lanes": {"key scan"},  # one batch per call
     "recount_lanes": {"key scan"},  # a limited number of batches

@@ -73,7 +73,7 @@ def test_only_the_steps_remove_or_change_a_name() -> None:
         *python_names((SOURCE / "docs/reference/api/public.txt").read_text("utf-8")),
         *command_names((SOURCE / "docs/reference/cli.md").read_text("utf-8")),
         *(quoted_words() & words_in(SOURCE / "src/echomq")),
-    }
+    } - {"FakeJob.tick"}  # It had no docstring, so the API reference did not show it.
     new = {
         *python_names(public_api.render_list()),
         *command_names(cli_reference.render()),

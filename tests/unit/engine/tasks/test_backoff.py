@@ -1,6 +1,7 @@
 """Retry delays computed by `Backoff`."""
 
 from datetime import timedelta
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -60,6 +61,6 @@ def test_timedelta_is_equivalent_to_seconds() -> None:
     "values",
     [{"initial": -1}, {"initial": 5, "maximum": 4}, {"factor": 0.9}, {"factor": float("nan")}, {"jitter": 1.1}],
 )
-def test_rejects_values_out_of_range(values: dict[str, float]) -> None:
+def test_rejects_values_out_of_range(values: dict[str, Any]) -> None:
     with pytest.raises(InvalidOptionError):
         Backoff(**values)
