@@ -14,7 +14,7 @@ one second, refuses the connection, or hangs until the request times out. Each r
 
 The result is the median of each time, relative to the run without dead endpoints. Until their first timeout pauses
 them, five hanging endpoints can hold 20 slots, and a default worker has ten. So `burst` and `onset` show that cost for
-`hang`. The exit status is 1 if `burst` or `burst_affected` is above 1.2 for another failure.
+`hang`. The exit status is 1 if `burst` or `burst_affected` is above 1.2.
 """
 
 import argparse
@@ -118,7 +118,7 @@ def main() -> None:
         print(f"{failure:>8}", *(f"{name} {ratio:.2f}" for name, ratio in each.items()))
     if options.json:
         print(json.dumps(ratios))
-    sys.exit(any(max(each["burst"], each["burst_affected"]) > 1.2 for name, each in ratios.items() if name != "hang"))
+    sys.exit(any(max(each["burst"], each["burst_affected"]) > 1.2 for each in ratios.values()))
 
 
 if __name__ == "__main__":
