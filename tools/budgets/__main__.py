@@ -4,15 +4,23 @@ import argparse
 import json
 import shutil
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from tools.budgets.compare import Verdict, compare, update
 from tools.budgets.idle import IDLE_SCENARIOS, measure_idle
 from tools.budgets.imports import IMPORTS_SCENARIO, measure_imports
-from tools.budgets.measure import SCENARIOS, Breakdown, measure
+from tools.budgets.measure import Breakdown, measure
+from tools.budgets.scenarios import SCENARIOS
 
 BUDGETS = Path(__file__).with_name("budgets.json")
-ALL_SCENARIOS = (*SCENARIOS, *IDLE_SCENARIOS, IMPORTS_SCENARIO)
+STANDALONE_SCENARIOS: dict[str, Callable[[], Breakdown]] = {
+    **{name: partial(measure_idle, name) for name in IDLE_SCENARIOS},
+    IMPORTS_SCENARIO: measure_imports,
+}
+"""The scenarios that do their own counting."""
+ALL_SCENARIOS = (*SCENARIOS, *STANDALONE_SCENARIOS)
 
 
 def print_breakdown(scenario: str, breakdown: Breakdown) -> None:
@@ -38,9 +46,7 @@ def main() -> int:
     recorded = json.loads(BUDGETS.read_text())
     chosen = options.only or ALL_SCENARIOS
     server, breakdowns = measure([name for name in chosen if name in SCENARIOS], use_callgrind=use_callgrind)
-    breakdowns |= {name: measure_idle(name) for name in chosen if name in IDLE_SCENARIOS}
-    if IMPORTS_SCENARIO in chosen:
-        breakdowns[IMPORTS_SCENARIO] = measure_imports()
+    breakdowns |= {name: STANDALONE_SCENARIOS[name]() for name in chosen if name in STANDALONE_SCENARIOS}
     costs = {}
     for scenario, breakdown in breakdowns.items():
         costs[scenario] = {metric: round(sum(counts.values()), 1) for metric, counts in breakdown.items()}

@@ -6,6 +6,7 @@ Periodic work and the server's own timeouts add to some of the samples, so every
 """
 
 import asyncio
+import functools
 import json
 import logging
 import os
@@ -25,26 +26,20 @@ from types import FrameType
 from typing import Any, BinaryIO
 from unittest.mock import patch
 
-from echomq import Backoff, ConnectionOptions, EchoMQ, Worker
+from echomq import ConnectionOptions, EchoMQ, Worker
 from echomq._utils.clock import use_sources
 from tests.support.callgrind import read_count, write_launcher
 from tests.support.connection import RawConnection
 from tests.support.servers import valkey_server
 from tools.budgets import process_task
 from tools.budgets.process_task import CALLS, DIRECTORY_VARIABLE, GATE, INLINED_SINCE_PYTHON_3_12
+from tools.budgets.scenarios import SCENARIOS, Flow
 
-SCENARIOS = ("plain", "result", "lanes", "failure", "removal", "backlog", "process")
 JOB_INTERVAL_S = 0.01
 ACK_DELAY_S = 0.1  # At least the time for which a worker delays acknowledgements.
-JOBS_PER_SAMPLE = 10
-SAMPLES = 12
-LANES = 10
 WARM_UP_JOBS = 110  # A worker only delays acknowledgements after a second.
-JOBS_PER_REMOVAL = 50
-REMOVALS = 4
-JOBS_PER_BACKLOG = 500
-BACKLOGS = 4
 BACKLOG_STEP_S = 0.001
+MAX_BACKLOG_STEPS = 20_000
 STALL_S = 5  # After this long, the worker may be waiting for a timer, such as a backoff.
 TIMEOUT_S = 600
 
@@ -159,81 +154,74 @@ class SteppedLoop(selectors.DefaultSelector):
 
 
 class Workload:
-    """The tasks of the scenarios, and a worker that runs them."""
+    """The task of a scenario, and a worker that runs it."""
 
-    def __init__(self, app: EchoMQ, meter: Meter, stepper: SteppedLoop, scenario: str, gate: BinaryIO) -> None:
-        self._app, self._meter, self._stepper, self._scenario = app, meter, stepper, scenario
-        self._may_finish = threading.Semaphore(0)
+    def __init__(self, app: EchoMQ, meter: Meter, stepper: SteppedLoop, name: str, gate: BinaryIO) -> None:
+        self._app, self._meter, self._stepper = app, meter, stepper
+        self._scenario = scenario = SCENARIOS[name]
+        self._may_run = threading.Semaphore(0)
         self._gate = gate
         self._enqueued = 0
-        options: dict[str, dict[str, Any]] = {
-            "failure": {"backoff": Backoff(initial=86_400, maximum=86_400)},  # Retries follow the server's clock.
-            "removal": {"max_attempts": 1},
-        }
 
-        def send_receipt(order_id: int) -> int | None:
-            self._may_finish.acquire(timeout=TIMEOUT_S)  # The thread would otherwise race with the event loop.
-            if scenario in ("failure", "removal"):
-                raise ValueError(f"Order {order_id} has no address")
-            return order_id if scenario == "result" else None
+        @functools.wraps(scenario.function)
+        def run_in_thread(*args: object, **kwargs: object) -> object:
+            self._may_run.acquire(timeout=TIMEOUT_S)  # The thread would otherwise race with the event loop.
+            return scenario.function(*args, **kwargs)
 
-        @app.task(name="count_visit")
-        async def count_visit(page_id: int) -> None:
-            """It is async, because the batches of threads would depend on the system's scheduler."""
-
-        if scenario == "process":
-            self._task = app.task(name="send_receipt")(process_task.send_receipt.definition.function)
+        if scenario.in_process:
+            self._task = process_task.register(app, name)
+        elif scenario.flow is Flow.BACKLOG:
+            self._task = app.task(name=name, **scenario.task_options)(scenario.function)
         else:
-            self._task = app.task(name="send_receipt", executor="thread", **options.get(scenario, {}))(send_receipt)
-        self._backlog_task = count_visit
+            self._task = app.task(name=name, executor="thread", **scenario.task_options)(run_in_thread)
         self.worker = Worker(app)
-        self.worker._prefers_task_processes = scenario == "process"  # noqa: SLF001 - as under `echomq worker`
+        self.worker._prefers_task_processes = scenario.in_process  # noqa: SLF001 - as under `echomq worker`
 
     def measure(self) -> Breakdown:
         """Return the scenario's counts. The worker must be waiting for jobs."""
-        if self._scenario == "removal":
+        scenario, meter = self._scenario, self._meter
+        if scenario.flow is Flow.REMOVAL:
             samples = []
-            for _ in range(REMOVALS):
-                self._run_jobs(JOBS_PER_REMOVAL)
-                with self._meter.without_lua_collector():
-                    samples.append(self._meter.sample(self._remove_dead_jobs))
-            return summarize(samples, JOBS_PER_REMOVAL)
-        if self._scenario == "backlog":
+            for _ in range(scenario.samples):
+                self._run_jobs()
+                with meter.without_lua_collector():
+                    samples.append(meter.sample(self._remove_dead_jobs))
+        elif scenario.flow is Flow.BACKLOG:
             self._drain_backlog()
-            return summarize([self._meter.sample(self._drain_backlog) for _ in range(BACKLOGS)], JOBS_PER_BACKLOG)
-        self._run_jobs(WARM_UP_JOBS if self._delays_acks else JOBS_PER_SAMPLE)
-        with self._meter.without_lua_collector():
-            return summarize([self._meter.sample(self._run_jobs) for _ in range(SAMPLES)], JOBS_PER_SAMPLE)
+            samples = [meter.sample(self._drain_backlog) for _ in range(scenario.samples)]
+        else:
+            self._run_jobs(WARM_UP_JOBS if scenario.delays_acks else None)
+            with meter.without_lua_collector():
+                samples = [meter.sample(self._run_jobs) for _ in range(scenario.samples)]
+        return summarize(samples, scenario.jobs)
 
-    @property
-    def _delays_acks(self) -> bool:
-        return self._scenario in ("plain", "lanes", "process")
-
-    def _run_jobs(self, count: int = JOBS_PER_SAMPLE) -> None:
-        for number in range(count):
+    def _run_jobs(self, count: int | None = None) -> None:
+        scenario = self._scenario
+        for number in range(count or scenario.jobs):
             with self._meter.producing():
-                task = self._task.options(lane=f"tenant-{number % LANES}") if self._scenario == "lanes" else self._task
-                task.enqueue(123456)
+                task = self._task.options(**scenario.job_options(number)) if scenario.job_options else self._task
+                task.enqueue(*scenario.args(number))
             self._enqueued += 1
             self._stepper.run_until(lambda: self.worker.running == 1)
-            if self._scenario == "process":
+            if scenario.in_process:
                 self._gate.write(b"1")
             else:
-                self._may_finish.release()
+                self._may_run.release()
             self._stepper.run_until(lambda: self.worker.running == 0)
             self._stepper.advance(JOB_INTERVAL_S)
-            if not self._delays_acks:
+            if not scenario.delays_acks:
                 self._stepper.run_until(self._is_acknowledged)
-        if self._delays_acks:
+        if scenario.delays_acks:
             self._stepper.advance(ACK_DELAY_S)
             self._stepper.run_until(self._is_acknowledged)
 
     def _drain_backlog(self) -> None:
         """Let the server and the loop take turns, so that every run fetches and acknowledges the same batches."""
+        jobs = self._scenario.jobs
         with self._meter.producing():
-            self._backlog_task.enqueue_many([(123456,)] * JOBS_PER_BACKLOG)
-        self._enqueued += JOBS_PER_BACKLOG
-        for _ in range(10 * JOBS_PER_BACKLOG):
+            self._task.enqueue_many([self._scenario.args(number) for number in range(jobs)])
+        self._enqueued += jobs
+        for _ in range(MAX_BACKLOG_STEPS):
             with profiled(None):
                 self._meter.wait_for_server()
                 if self._is_acknowledged():
@@ -248,7 +236,7 @@ class Workload:
     def _remove_dead_jobs(self) -> None:
         with self._meter.producing():
             progress = self._app.bulk().remove("state:dead")
-        assert progress.changed == JOBS_PER_REMOVAL, progress
+        assert progress.changed == self._scenario.jobs, progress
 
 
 @contextmanager

@@ -1,24 +1,37 @@
-"""The part of the `process` scenario that runs in the task process: the task, and the counting of its calls."""
+"""The part of a scenario that runs in the task process: the task, and the counting of its calls."""
 
+import functools
 import json
 import os
 import sys
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
-from echomq import EchoMQ
+from echomq import EchoMQ, Task
+from tools.budgets.scenarios import SCENARIOS
 
 DIRECTORY_VARIABLE = "BUDGETS_DIRECTORY"
 GATE, CALLS = "gate", "calls"
 INLINED_SINCE_PYTHON_3_12 = ("<listcomp>", "<dictcomp>", "<setcomp>")
 SYSTEM_FUNCTIONS = ("posix.", "resource.", "_signal.set", "_signal.signal", "_signal.pthread", "socket.", "poll.")
 
-app = EchoMQ()
 _calls: list[tuple[str, str]] = []
 
 
-@app.task(name="send_receipt")
-def send_receipt(order_id: int) -> None:
+def register(app: EchoMQ, name: str) -> Task[..., Any]:
+    """Add the task of a scenario to the application."""
+    scenario = SCENARIOS[name]
+
+    @functools.wraps(scenario.function)
+    def run_in_process(*args: object, **kwargs: object) -> object:
+        _report_and_wait()
+        return scenario.function(*args, **kwargs)
+
+    return app.task(name=name, **scenario.task_options)(run_in_process)
+
+
+def _report_and_wait() -> None:
     """Report the calls since the previous job. Then wait at the gate, or the result would race with the event loop."""
     directory = Path(os.environ[DIRECTORY_VARIABLE])
     with (directory / CALLS).open("a") as file:
@@ -38,3 +51,9 @@ def _profile(frame: FrameType, event: str, function: object) -> None:
         name = ".".join(filter(None, (function.__module__, getattr(function, "__qualname__", ""))))
         if name.startswith(SYSTEM_FUNCTIONS):
             _calls.append(("system_calls", name))
+
+
+app = EchoMQ()
+for _name, _scenario in SCENARIOS.items():
+    if _scenario.in_process:
+        register(app, _name)

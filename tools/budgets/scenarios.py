@@ -1,0 +1,78 @@
+"""The scenarios in which a producer and a worker use a real server. To add one, write its task and its entry."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any
+
+from echomq import Backoff
+
+LANES = 10
+
+
+class Flow(Enum):
+    """How jobs reach the worker, and what is counted."""
+
+    ONE_BY_ONE = auto()
+    """Each job ends before the next is enqueued. The task must be a `def` function."""
+
+    BACKLOG = auto()
+    """All jobs of a sample are enqueued at once. The task must be async, because threads would vary the batches."""
+
+    REMOVAL = auto()
+    """The jobs die one by one, and only their removal is counted."""
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """A task, and how it is used.
+
+    Attributes:
+        function: The task's function.
+        args: Returns the arguments of a job, given its number in the sample.
+        task_options: The options of `app.task`.
+        job_options: Returns the options of a job, given its number in the sample. Not used in a backlog.
+        flow: How jobs reach the worker.
+        in_process: Whether the task runs in a task process, instead of a thread.
+        delays_acks: Whether the worker collects the acknowledgements of such jobs, instead of sending each at once.
+        jobs: The number of jobs in a sample.
+        samples: The number of samples.
+    """
+
+    function: Callable[..., object]
+    args: Callable[[int], tuple[Any, ...]] = lambda _: (123456,)
+    task_options: Mapping[str, Any] = field(default_factory=dict)
+    job_options: Callable[[int], Mapping[str, Any]] | None = None
+    flow: Flow = Flow.ONE_BY_ONE
+    in_process: bool = False
+    delays_acks: bool = False
+    jobs: int = 10
+    samples: int = 12
+
+
+def _return_nothing(order_id: int) -> None:
+    pass
+
+
+async def _return_nothing_async(order_id: int) -> None:
+    pass
+
+
+def _return_value(order_id: int) -> int:
+    return order_id
+
+
+def _fail(order_id: int) -> None:
+    raise ValueError(f"Order {order_id} has no address")
+
+
+SCENARIOS = {
+    "plain": Scenario(_return_nothing, delays_acks=True),
+    "result": Scenario(_return_value),
+    "lanes": Scenario(_return_nothing, job_options=lambda job: {"lane": f"tenant-{job % LANES}"}, delays_acks=True),
+    # Retries follow the server's clock, so the backoff has to outlast the run.
+    "failure": Scenario(_fail, task_options={"backoff": Backoff(initial=86_400, maximum=86_400)}),
+    "removal": Scenario(_fail, task_options={"max_attempts": 1}, flow=Flow.REMOVAL, jobs=50, samples=4),
+    "backlog": Scenario(_return_nothing_async, flow=Flow.BACKLOG, jobs=500, samples=4),
+    "process": Scenario(_return_nothing, in_process=True, delays_acks=True),
+}
