@@ -9,11 +9,8 @@ hangs is reported, and the run continues without it.
 import argparse
 import datetime
 import json
-import os
-import platform
 import re
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -21,11 +18,10 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from comparison.measure import Bench
+from comparison.processes import describe_machine
 from comparison.queues import QUEUES, Installation, UnavailableError, install
 from comparison.results import PROCESS_TARGETS, TARGETS, Results, Row, label, summarize
 from comparison.scenarios import GROUPS, SCENARIOS
-
-from tests.support.servers import server_binary
 
 
 def main() -> None:
@@ -36,7 +32,7 @@ def main() -> None:
         options.queues = [queue for queue in options.queues if queue != "cauli"]
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stops the servers and workers too.
     results = Results.load(options.save) if options.save and options.save.exists() else Results()
-    results.machine = _describe_machine()
+    results.machine = describe_machine()
     installations: dict[str, Installation] = {}
     missing: dict[str, str] = {}
     for queue in options.queues:
@@ -119,18 +115,6 @@ def _run_scenario(
                 except Exception as error:  # One broken queue must not end the run.
                     row.error = str(error).partition("\n")[0] or type(error).__name__
                     print(f"{name}, {label(row.setup)}: {error}", file=sys.stderr)
-
-
-def _describe_machine() -> dict[str, str]:
-    cpuinfo = Path("/proc/cpuinfo")
-    model = re.search(r"model name\s*: (.*)", cpuinfo.read_text()) if cpuinfo.exists() else None
-    banner = subprocess.check_output([server_binary(), "-v"], text=True)
-    server, version = re.findall(r"(\w+) server v=(\S+)", banner)[0]
-    return {
-        "cpu": f"{os.cpu_count()} cores ({model[1] if model else platform.machine()})",
-        "system": platform.system(),
-        "server": f"{server} {version}",
-    }
 
 
 if __name__ == "__main__":

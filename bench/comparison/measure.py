@@ -2,18 +2,15 @@
 
 import json
 import math
-import mmap
 import os
-import re
 import shlex
-import signal
 import statistics
 import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -21,6 +18,7 @@ from typing import Any
 import psutil
 from redis import Redis
 
+from comparison.processes import BENCH, POLL_S, MeasurementError, Sample, Server, Worker, create_times, run_worker
 from comparison.queues import QUEUES, Installation
 from comparison.scenarios import PAYLOAD_BYTES, RECOMMENDED_SERVER, Scenario, Setup
 from echomq.protocol.retention.records import HistoryLimits
@@ -28,9 +26,7 @@ from tests.support.postgres import postgres_cluster
 from tests.support.servers import built_module, valkey_server
 from tests.support.topologies import wait_until
 
-BENCH = Path(__file__).resolve().parent.parent
 WARM_UP = 0.2  # The share of a run's jobs that is not timed.
-POLL_S = 0.004
 COOL_DOWN = 0.15  # The share of real jobs at the end of a run that is not timed.
 NEIGHBOR_JOBS = 309  # Eight run alone, then comes the long job, and 300 run beside it.
 STARTUP_JOBS = 3
@@ -45,33 +41,6 @@ IDLE_S = 20
 MONTH_S = 30 * 86_400
 QUIET_S = 0.25
 
-Sample = dict[str, float]
-
-
-class MeasurementError(Exception):
-    """A worker or producer failed, or did not finish in time."""
-
-
-@dataclass(frozen=True)
-class _Server:
-    client: Redis
-    url: str
-    directory: Path
-
-    def cpu_s(self) -> float:
-        return self.counters()["server_us"] / 1e6
-
-    def counters(self) -> Sample:
-        """Return the totals so far. Commands include those in scripts."""
-        info = self.client.info("cpu", "stats", "replication")
-        client_output = info["total_net_output_bytes"] - info["total_net_repl_output_bytes"]
-        return {
-            "server_us": (info["used_cpu_sys"] + info["used_cpu_user"]) * 1e6,
-            "commands": info["total_commands_processed"],
-            "client_bytes": info["total_net_input_bytes"] + client_output,
-            "replication_bytes": info["master_repl_offset"],
-        }
-
 
 @dataclass(frozen=True)
 class _Snapshot:
@@ -79,38 +48,6 @@ class _Snapshot:
 
     path: Path
     jobs: int
-
-
-@dataclass(frozen=True)
-class _Worker:
-    process: psutil.Popen
-    log: Path
-
-    def tree(self) -> list[psutil.Process]:
-        return [self.process, *self.process.children(recursive=True)]
-
-    def cpu_s(self) -> float:
-        total = 0.0
-        for process in self.tree():
-            with suppress(psutil.NoSuchProcess):
-                total += sum(process.cpu_times()[:4])  # Includes children that have exited.
-        return total
-
-    def memory_bytes(self) -> int:
-        return sum(process.memory_full_info().pss for process in self.tree())
-
-    def anonymous_bytes(self) -> int:
-        """Leave out mapped files, which the system can drop, and which other programs share."""
-        text = "".join(Path(f"/proc/{process.pid}/smaps_rollup").read_text() for process in self.tree())
-        return 1024 * sum(map(int, re.findall(r"Pss_Anon:\s+(\d+)", text)))
-
-    def error(self, problem: str) -> MeasurementError:
-        return MeasurementError(f"the worker {problem}\n{self.log.read_text(errors='replace')[-1500:]}")
-
-    def is_connected(self) -> bool:
-        with suppress(psutil.NoSuchProcess):
-            return any(each.raddr for process in self.tree() for each in process.net_connections("tcp"))
-        return False
 
 
 class Bench(ExitStack):
@@ -140,7 +77,7 @@ class Bench(ExitStack):
         self._jobs = jobs
         self._timeout = timeout
         self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="emq-bench-")))
-        self._servers: dict[str, _Server] = {}
+        self._servers: dict[str, Server] = {}
         self._snapshots: dict[Setup, _Snapshot] = {}
         self._started_queues: set[str] = set()
         self._database_environ: dict[str, str] = {}
@@ -155,18 +92,18 @@ class Bench(ExitStack):
             self._servers[setup.server] = self._start_server(setup.server)
         return getattr(self, f"_measure_{self._scenario.method}")(setup, self._servers[setup.server])
 
-    def _measure_work(self, setup: Setup, server: _Server) -> Sample:
+    def _measure_work(self, setup: Setup, server: Server) -> Sample:
         """Time the middle of a backlog, so that as many jobs are half done when the clock starts as when it stops."""
         sample, ends = self._drain_work(setup, server)
         first, last = int(len(ends) * WARM_UP), int(len(ends) * (1 - COOL_DOWN))
         return {**sample, "rate": (last - first) * 1e9 / (ends[last] - ends[first])}
 
-    def _measure_backlog(self, setup: Setup, server: _Server) -> Sample:
+    def _measure_backlog(self, setup: Setup, server: Server) -> Sample:
         """Time a long backlog from the end of its first job, which includes the time to start task processes."""
         sample, ends = self._drain_work(setup, server)
         return {**sample, "rate": (len(ends) - 1) * 1e9 / (ends[-1] - ends[0])}
 
-    def _drain_work(self, setup: Setup, server: _Server) -> tuple[Sample, list[int]]:
+    def _drain_work(self, setup: Setup, server: Server) -> tuple[Sample, list[int]]:
         if setup not in self._snapshots:
             self._save_backlog(setup, server, self._work_count())
         return self._drain(setup, server)
@@ -174,7 +111,7 @@ class Bench(ExitStack):
     def _work_count(self) -> int:
         return self._jobs or self._scenario.jobs_per_core * psutil.cpu_count()
 
-    def _measure_burst(self, setup: Setup, server: _Server) -> Sample:
+    def _measure_burst(self, setup: Setup, server: Server) -> Sample:
         """Time jobs that reach a new, idle worker together, from the first enqueue until the last has ended."""
         server.client.flushall()
         times = self._reset_times(self._work_count())
@@ -183,7 +120,7 @@ class Bench(ExitStack):
             self._wait_for_jobs(worker, setup, server, times)
         return {"rate": len(times) * 1e9 / (max(times) - started)}
 
-    def _measure_neighbor(self, setup: Setup, server: _Server) -> Sample:
+    def _measure_neighbor(self, setup: Setup, server: Server) -> Sample:
         """Time short jobs beside a long one, on a new worker or on one that has run the same jobs before."""
         server.client.flushall()
         times = self._reset_times(self._jobs or NEIGHBOR_JOBS)
@@ -201,7 +138,7 @@ class Bench(ExitStack):
             "alone_ms": statistics.median(alone),
         }
 
-    def _measure_startup(self, setup: Setup, server: _Server) -> Sample:
+    def _measure_startup(self, setup: Setup, server: Server) -> Sample:
         """Time new producers and a new worker, and measure the worker's memory once it is idle."""
         if setup.queue not in self._started_queues:
             self._started_queues.add(setup.queue)
@@ -226,7 +163,7 @@ class Bench(ExitStack):
                 "processes": len(worker.tree()),
             }
 
-    def _measure_busy(self, setup: Setup, server: _Server) -> Sample:
+    def _measure_busy(self, setup: Setup, server: Server) -> Sample:
         """Measure a worker's memory while it holds ten jobs, each of which has done its work."""
         server.client.flushall()
         times = self._reset_times(BUSY_JOBS)
@@ -240,7 +177,7 @@ class Bench(ExitStack):
                 "processes": len(worker.tree()),
             }
 
-    def _measure_steady(self, setup: Setup, server: _Server) -> Sample:
+    def _measure_steady(self, setup: Setup, server: Server) -> Sample:
         """Measure the cost of jobs that arrive one at a time, including their enqueue and the workers' idle cost."""
         rate = self._scenario.rate
         jobs = self._jobs or rate * STEADY_S
@@ -272,7 +209,7 @@ class Bench(ExitStack):
             "rate": done * 1e9 / (ended - started),
         }
 
-    def _fill_history(self, setup: Setup, server: _Server) -> None:
+    def _fill_history(self, setup: Setup, server: Server) -> None:
         times = self._reset_times(HistoryLimits().max_jobs)
         self._produce(setup, server, "fill", len(times))
         with self._worker(setup, server) as worker:
@@ -280,7 +217,7 @@ class Bench(ExitStack):
             worker.process.terminate()  # Leaves no registration or lease behind.
             worker.process.wait(self._timeout)
 
-    def _measure_idle(self, setup: Setup, server: _Server) -> Sample:
+    def _measure_idle(self, setup: Setup, server: Server) -> Sample:
         """Measure what each idle worker adds per second to the cost of a server without clients."""
         seconds = 1 if self._jobs else IDLE_S
 
@@ -301,7 +238,7 @@ class Bench(ExitStack):
             "monthly_millions": commands * MONTH_S / 1e6,
         }
 
-    def _measure_drain(self, setup: Setup, server: _Server) -> Sample:
+    def _measure_drain(self, setup: Setup, server: Server) -> Sample:
         """Time a worker on a backlog. The first round also chooses the job count."""
         if setup in self._snapshots:
             return self._drain(setup, server)[0]
@@ -318,14 +255,14 @@ class Bench(ExitStack):
     def _job_count(self, speed: float) -> int:
         return self._jobs or math.ceil(speed * self._seconds / (1 - WARM_UP))
 
-    def _save_backlog(self, setup: Setup, server: _Server, jobs: int) -> None:
+    def _save_backlog(self, setup: Setup, server: Server, jobs: int) -> None:
         server.client.flushall()
         self._produce(setup, server, "fill", jobs)
         server.client.save()
         path = (server.directory / "dump.rdb").rename(self._directory / f"{self._scenario.setups.index(setup)}.rdb")
         self._snapshots[setup] = _Snapshot(path, jobs)
 
-    def _drain(self, setup: Setup, server: _Server) -> tuple[Sample, list[int]]:
+    def _drain(self, setup: Setup, server: Server) -> tuple[Sample, list[int]]:
         """Run the saved backlog. Also return the times that the jobs recorded, in ascending order."""
         snapshot, unfinished = self._snapshots[setup], QUEUES[setup.queue].unfinished
         (server.directory / "dump.rdb").unlink(missing_ok=True)
@@ -349,7 +286,7 @@ class Bench(ExitStack):
         }
         return sample, sorted(times)
 
-    def _measure_launch(self, setup: Setup, server: _Server) -> Sample:
+    def _measure_launch(self, setup: Setup, server: Server) -> Sample:
         """Measure the time from a worker's launch to its first job, and its proportional memory after some more."""
         server.client.flushall()
         times = self._reset_times(self._jobs or MEMORY_JOBS)
@@ -360,7 +297,7 @@ class Bench(ExitStack):
             memory = worker.memory_bytes()
         return {"first_job_ms": (min(times) - launched) / 1e6, "worker_mib": memory / 1024**2}
 
-    def _measure_memory(self, setup: Setup, server: _Server) -> Sample:
+    def _measure_memory(self, setup: Setup, server: Server) -> Sample:
         """Measure what deleting the jobs frees, which excludes cached scripts and connection buffers."""
         jobs = self._jobs or MEMORY_JOBS
         server.client.execute_command("FLUSHALL", "SYNC")
@@ -370,11 +307,11 @@ class Bench(ExitStack):
         server.client.execute_command("FLUSHALL", "SYNC")
         return {"bytes": (full - server.client.info("memory")["used_memory"]) / jobs}
 
-    def _measure_enqueue(self, setup: Setup, server: _Server) -> Sample:
+    def _measure_enqueue(self, setup: Setup, server: Server) -> Sample:
         server.client.flushall()
         return self._produce(setup, server, "rates", self._jobs or ENQUEUE_JOBS)
 
-    def _start_server(self, kind: str) -> _Server:
+    def _start_server(self, kind: str) -> Server:
         arguments = RECOMMENDED_SERVER if kind == "recommended" else ()
         if kind == "module":
             if (module := built_module()) is None:
@@ -387,15 +324,10 @@ class Bench(ExitStack):
             wait_until(lambda: b"state=online" in server.execute("INFO", "replication"), "the replica")
         url = f"redis://127.0.0.1:{server.port}"
         client = Redis.from_url(url, decode_responses=True, socket_timeout=self._timeout)
-        return _Server(self.enter_context(client), url, server.directory)
+        return Server(self.enter_context(client), url, server.directory)
 
     def _reset_times(self, jobs: int) -> memoryview:
-        """Create the file in which each job records when it ran. See `peers.workload`."""
-        path = self._directory / "times"
-        path.unlink(missing_ok=True)
-        path.write_bytes(bytes(8 * jobs))
-        with path.open("r+b") as file:
-            return memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
+        return create_times(self._directory / "times", jobs)
 
     def _environ(self, setup: Setup, url: str) -> dict[str, str]:
         if not (self._directory / "times").exists():
@@ -414,12 +346,12 @@ class Bench(ExitStack):
             "BENCH_TIMES": str(self._directory / "times"),
         }
 
-    def _produce(self, setup: Setup, server: _Server, role: str, jobs: int) -> Any:
+    def _produce(self, setup: Setup, server: Server, role: str, jobs: int) -> Any:
         arguments = (self._installations[setup.queue].application, role, jobs, PAYLOAD_BYTES, self._scenario.rate)
         output = self._run_python(setup, server, "-m", "peers.producer", *map(str, arguments))
         return json.loads(output.splitlines()[-1])
 
-    def _run_python(self, setup: Setup, server: _Server, *arguments: str) -> str:
+    def _run_python(self, setup: Setup, server: Server, *arguments: str) -> str:
         command = [self._installations[setup.queue].python, *arguments]
         environ = self._environ(setup, server.url)
         try:
@@ -433,7 +365,7 @@ class Bench(ExitStack):
         return result.stdout
 
     @contextmanager
-    def _idle_workers(self, setup: Setup, server: _Server) -> Iterator[list[_Worker]]:
+    def _idle_workers(self, setup: Setup, server: Server) -> Iterator[list[Worker]]:
         """Run workers, and wait until they have connected and their CPU use has settled."""
         with ExitStack() as stack:
             workers = [stack.enter_context(self._worker(setup, server, number)) for number in range(setup.workers)]
@@ -445,32 +377,15 @@ class Bench(ExitStack):
                 if worker.process.poll() is not None:
                     raise worker.error("exited")
 
-    @contextmanager
-    def _worker(self, setup: Setup, server: _Server, number: int = 0) -> Iterator[_Worker]:
+    def _worker(self, setup: Setup, server: Server, number: int = 0) -> AbstractContextManager[Worker]:
         """Run a worker by its own command, with its output going to a file."""
         queue, log = QUEUES[setup.queue], self._directory / f"worker-{number}.log"
         flags = "" if setup.settings == "default" else setup.settings
         naming = queue.naming.format(number=number) if setup.workers > 1 else ""
         command = shlex.split(f"{queue.command} {flags} {naming}")
-        environ = self._environ(setup, server.url)
-        with log.open("wb") as file:
-            process = psutil.Popen(
-                command, cwd=BENCH, env=environ, stdin=subprocess.DEVNULL, stdout=file, stderr=file, process_group=0
-            )
-        worker = _Worker(process, log)
-        try:
-            yield worker
-        finally:
-            with suppress(psutil.NoSuchProcess):
-                process.suspend()  # Keeps a supervisor from replacing its children.
-                for member in reversed(worker.tree()):
-                    with suppress(psutil.NoSuchProcess):
-                        member.kill()
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)  # Reaches the children of a worker that has crashed.
-            process.wait()
+        return run_worker(command, self._environ(setup, server.url), log)
 
-    def _wait_until_quiet(self, workers: list[_Worker]) -> None:
+    def _wait_until_quiet(self, workers: list[Worker]) -> None:
         def is_quiet() -> bool:
             before = sum(worker.cpu_s() for worker in workers)
             time.sleep(QUIET_S)
@@ -478,17 +393,12 @@ class Bench(ExitStack):
 
         self._wait(workers[0], is_quiet, "become idle")
 
-    def _wait_for_jobs(self, worker: _Worker, setup: Setup, server: _Server, times: memoryview) -> None:
+    def _wait_for_jobs(self, worker: Worker, setup: Setup, server: Server, times: memoryview) -> None:
         self._wait(worker, lambda: times[-1] and all(times), "run every job")
         self._wait(worker, lambda: not QUEUES[setup.queue].unfinished(server.client), "acknowledge every job")
 
-    def _wait(self, worker: _Worker, condition: Callable[[], object], goal: str, poll_s: float = POLL_S) -> None:
-        deadline = time.monotonic() + self._timeout
-        while not condition():
-            has_exited = worker.process.poll() is not None
-            if has_exited or time.monotonic() > deadline:
-                raise worker.error("exited" if has_exited else f"did not {goal} in {self._timeout:g} s")
-            time.sleep(poll_s)
+    def _wait(self, worker: Worker, condition: Callable[[], object], goal: str, poll_s: float = POLL_S) -> None:
+        worker.wait_for(condition, goal, self._timeout, poll_s)
 
 
 def _latencies(sent_ns: Iterable[int], started_ns: Iterable[int]) -> Sample:

@@ -11,7 +11,7 @@ from redis import Redis
 
 AT_LEAST_ONCE = "At least once"
 ROOT = Path(__file__).resolve().parents[2]
-WORK_PACKAGES = ("django", "psycopg[binary]", "pillow", "pygments")
+WORK_PACKAGES = ("django", "psycopg[binary]", "pillow", "pygments", "pydantic")
 
 
 class UnavailableError(Exception):
