@@ -18,7 +18,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Final, Protocol, TypeAlias, cast
+from typing import Final, Protocol, TypeAlias
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.connector.handshake import ServerInfo
@@ -63,46 +63,6 @@ class Dispatcher(Protocol):
 
 
 DispatcherFactory: TypeAlias = Callable[[], Dispatcher]
-
-
-MAX_SMALL_ARGS: Final = 64
-"""Above this many arguments, `pack_large` is faster than `pack`."""
-
-_MAX_CACHED_LENGTH: Final = 1024
-
-
-class _BulkHeaders(dict[int, bytes]):
-    """Maps a length to the end of the previous element, followed by a bulk string header."""
-
-    def __missing__(self, size: int) -> bytes:
-        header = b"\r\n$%d\r\n" % size
-        if size <= _MAX_CACHED_LENGTH:
-            self[size] = header
-        return header
-
-
-_BULK_HEADERS: Final = _BulkHeaders()
-
-
-def pack_large(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]) -> bytes:
-    """Encode a command with many arguments, about a third faster than hiredis."""
-    try:
-        return _join_bulks([*name, *keys, *cast("Sequence[bytes]", args)])
-    except TypeError:  # Some arguments are not bytes. The largest calls hold only bytes, so they skip the conversion.
-        return _join_bulks([*name, *keys, *encode_args(args)])
-
-
-def _join_bulks(values: list[bytes]) -> bytes:
-    pieces = [b""] * (2 * len(values))
-    pieces[::2] = map(_BULK_HEADERS.__getitem__, map(len, values))
-    pieces[1::2] = values
-    return b"*%d%b\r\n" % (len(values), b"".join(pieces))
-
-
-def _pack_call(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]) -> bytes:
-    if len(args) > MAX_SMALL_ARGS:
-        return pack_large(name, keys, args)
-    return pack((*name, *keys, *args))
 
 
 MAX_RESENDS: Final = 16
@@ -209,7 +169,7 @@ class LuaDispatcher:
         if len(keys) + len(args) > _MAX_SCRIPT_ARGS:
             script, args = _for_joined_args(script), _join_args(args)
         command, body = (b"EVAL", script.text) if with_source else (b"EVALSHA", script.sha1)
-        return _pack_call((command, body, b"%d" % len(keys)), keys, args)
+        return pack((command, body, b"%d" % len(keys), *keys, *args))
 
     def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
         """Return the command to resend after a NOSCRIPT error."""
@@ -292,7 +252,7 @@ class ModuleDispatcher:
             return self._lua.encode(call)
         if self._declined and SYSTEM_CLOCK.monotonic() < self._declined.get(_decline_scope(call), -math.inf):
             return self._lua.encode(call)
-        return _pack_call((f"EMQ.{transition.name.upper()}".encode(),), call.keys, call.args)
+        return pack((f"EMQ.{transition.name.upper()}", *call.keys, *call.args))
 
     def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
         """Return the script if the native command has declined or is unavailable, or after NOSCRIPT."""

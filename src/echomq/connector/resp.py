@@ -25,7 +25,7 @@ from msgspec import Struct
 from echomq._utils.errors import OverloadedError, unexpected_hello_error
 from echomq.connector.handshake import Command, HandshakeSettings, ServerInfo, handshake
 from echomq.errors import ClosedError, EchoMQError, ProtocolError
-from echomq.protocol.call import ErrorReply, Reply, encode_args
+from echomq.protocol.call import ErrorReply, Reply
 
 Entry = TypeVar("Entry")
 
@@ -38,6 +38,7 @@ ASKING: Final = b"*1\r\n$6\r\nASKING\r\n"
 # The default sentinel of hiredis is False, which is a valid RESP3 value.
 _INCOMPLETE: Final = object()
 _PUSH: Final = hiredis.PushNotification
+_MAX_CACHED_LENGTH: Final = 1024
 
 
 class ConnectionState(Enum):
@@ -63,10 +64,28 @@ class Unanswered(Struct, Generic[Entry], frozen=True, kw_only=True):
     unsent: Sequence[Entry]
 
 
+class _BulkHeaders(dict[int, bytes]):
+    """Maps a length to the end of the previous element, followed by a bulk string header."""
+
+    def __missing__(self, size: int) -> bytes:
+        header = b"\r\n$%d\r\n" % size
+        if size <= _MAX_CACHED_LENGTH:
+            self[size] = header
+        return header
+
+
+_BULK_HEADERS: Final = _BulkHeaders()
+
+
 def pack(command: Sequence[bytes | str | int]) -> bytes:
-    """Encode a command as RESP."""
-    # hiredis crashes if a signal handler raises while it is converting an integer, so convert them here.
-    return hiredis.pack_command(tuple(encode_args(command)))  # type: ignore[arg-type, no-any-return] # wrong stub
+    """Encode a command as RESP. This copies each argument once, and `hiredis.pack_command` several times."""
+    pieces = [b"*%d" % len(command)]
+    for arg in command:
+        value = arg if isinstance(arg, bytes) else arg.encode() if isinstance(arg, str) else b"%d" % arg
+        pieces.append(_BULK_HEADERS[len(value)])
+        pieces.append(value)
+    pieces.append(b"\r\n")
+    return b"".join(pieces)
 
 
 class RespProtocol(Generic[Entry]):

@@ -35,7 +35,7 @@ from echomq.protocol.call import ErrorReply, Reply, Transition
 
 _log: Final = logging.getLogger("echomq.connector")
 
-_READ_BYTES: Final = 16384
+_READ_BYTES: Final = 64 * 1024
 _READY: Final = ConnectionState.READY
 _PING: Final = pack((b"PING",))
 
