@@ -215,7 +215,10 @@ _JSON_FIRST_BYTES: Final = frozenset(b"{ \t\r\n")
 _MSGPACK_FIRST_BYTES: Final = frozenset([*range(0x80, 0x90), 0xDE, 0xDF])  # fixmap, map 16, map 32
 
 
-def decode_envelope(payload: bytes | None) -> tuple[Envelope, Encoding]:
+OpenedPayload = tuple[Envelope, Encoding]
+
+
+def decode_envelope(payload: bytes | None) -> OpenedPayload:
     """Return a payload's envelope and its encoding, or raise `DecodeError`."""
     if not payload:
         raise DecodeError(None, "it is empty")
@@ -428,23 +431,22 @@ def copy_payload(payload: bytes, *, tags: Sequence[str], headers: Mapping[str, s
     return encode(encoding, {TAGS_FIELD: " ".join(tags), **kept, "headers": headers, **marks})
 
 
-def peek_node_link(payload: bytes | None) -> NodeLink | None:
-    """Return the workflow that a job belongs to, if any."""
-    # The search saves decoding most payloads twice, which takes 14 us for 10 kB of structured arguments.
-    if payload is None or payload.find(b"workflow") < 0:  # `in` is three times slower on bytes.
-        return None
+def peek_envelope(payload: bytes | None) -> OpenedPayload | None:
+    """Like `decode_envelope`, but return None if the payload is not an envelope."""
     try:
-        return decode_envelope(payload)[0].workflow
+        return decode_envelope(payload)
     except DecodeError:
         return None
+
+
+def peek_node_link(payload: bytes | None) -> NodeLink | None:
+    """Return the workflow that a job belongs to, if any."""
+    return opened[0].workflow if (opened := peek_envelope(payload)) else None
 
 
 def peek_task_name(payload: bytes | None) -> str | None:
     """Return the task name in a payload, or None if the payload is not an envelope."""
-    try:
-        return decode_envelope(payload)[0].task
-    except DecodeError:
-        return None
+    return opened[0].task if (opened := peek_envelope(payload)) else None
 
 
 def check_task(payload: bytes | None, job_id: JobId, names: Sequence[str]) -> None:

@@ -22,7 +22,7 @@ from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.options.naming import check_task_name, script_module_name
 from echomq.errors import InvalidOptionError, UnknownTaskError
 from echomq.serialization.encryption import NO_KEYS, Keyring
-from echomq.serialization.envelope import NO_TIMEOUT_MS, Envelope, decode_envelope
+from echomq.serialization.envelope import NO_TIMEOUT_MS, Envelope, OpenedPayload, decode_envelope
 from echomq.serialization.tags import TypeRegistry
 
 # Modules and packages that discovery never imports, because they import test libraries or run a program.
@@ -149,8 +149,18 @@ class TaskRegistry(Generic[Task_co]):
             import_task_modules(*entry)
             self._packages = [other for other in self._packages if other != entry]
 
-    def decode(self, payload: bytes | None, check: ArgumentsCheck | None = None) -> TaskRequest:
+    def decode(
+        self,
+        payload: bytes | None,
+        check: ArgumentsCheck | None = None,
+        opened: OpenedPayload | None = None,
+    ) -> TaskRequest:
         """Decode and validate a payload, upgrading it if it has an older version.
+
+        Args:
+            payload: The job's payload.
+            check: See `ArgumentsCheck`.
+            opened: The payload's envelope, if the caller has already decoded it.
 
         Raises:
             DecodeError: The payload is invalid. Retrying cannot help.
@@ -158,11 +168,12 @@ class TaskRegistry(Generic[Task_co]):
             UnknownTaskError: The task or version is not registered here. Another worker may have it.
             InvalidTaskError: The task's annotations cannot be resolved.
         """
-        envelope, encoding = decode_envelope(payload)
+        envelope, encoding = opened or decode_envelope(payload)
         definition = self.get(envelope.task).definition
         codec = definition.schema.codec if encoding == definition.encoding else definition.schema.arguments(encoding)
-        arguments = envelope.arguments(encoding)
         timeout_ms = None if envelope.timeout_ms == NO_TIMEOUT_MS else envelope.timeout_ms or definition.timeout_ms
+        max_attempts = envelope.max_attempts or definition.policy.max_attempts
+        arguments = envelope.arguments(encoding)
         # Application code can run in the constructor of a class, in a registered codec or in an upgrade.
         if check is not None and (codec.has_classes or self.types.by_name or envelope.v != definition.version):
             check(definition.name, envelope.v, arguments, timeout_ms)
@@ -171,7 +182,6 @@ class TaskRegistry(Generic[Task_co]):
             # decode its arguments first, because a `DecodeError` would dead-letter the job instead.
             untyped = {} if envelope.v > definition.version else codec.decode_untyped(arguments)
             arguments = codec.encode_untyped(definition.upgrades.apply(untyped, envelope.v))
-        max_attempts = envelope.max_attempts or definition.policy.max_attempts
         if envelope.untyped:
             decoded = codec.decode_input(arguments, (envelope.workflow and envelope.workflow.inputs) or ())
         else:

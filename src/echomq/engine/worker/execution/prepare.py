@@ -66,9 +66,11 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing.triggers import Cron
 from echomq.serialization.encryption import check_decrypted
 from echomq.serialization.envelope import (
+    OpenedPayload,
     decrypt_payload,
     find_undecrypted,
     is_unauthenticated,
+    peek_envelope,
     peek_node_link,
     peek_task_name,
 )
@@ -135,11 +137,12 @@ class JobPreparer:
         if self._keyring.key_ids and job.ciphertext is None and (stored := job.payload):
             job.payload = decrypt_payload(self._keyring, stored, job.job_id.encode())
             job.ciphertext = job.payload, stored
-        if not job.attachments and (link := peek_node_link(job.payload)) is not None:
+        opened = peek_envelope(job.payload)
+        if not job.attachments and opened is not None and (link := opened[0].workflow) is not None:
             self._features.attach_workflow_node(job, link)
         if job.token != 1 or job.job_id in self._queue.lost_handlers or (job.attachments and _delays_start(job)):
             return None
-        invoker = self._decode_on_loop(job, None)
+        invoker = self._decode_on_loop(job, None, opened)
         if job.request is None:
             return invoker
         if (task := job.request.definition).is_exclusive or task.kind is _PROCESS:  # Saves a call for other jobs.
@@ -342,7 +345,9 @@ class JobPreparer:
         if self._resolver.callbacks[task].in_arguments(version, data):
             raise _NeedsThreadError(task, timeout_ms)
 
-    def _decode_on_loop(self, job: ActiveJob, info: AttemptInfo | None) -> Invoker | None:
+    def _decode_on_loop(
+        self, job: ActiveJob, info: AttemptInfo | None, opened: OpenedPayload | None = None
+    ) -> Invoker | None:
         """Decode the payload, or return None if that would run the application's code."""
         if job.has_callbacks:
             return None
@@ -351,7 +356,8 @@ class JobPreparer:
         try:
             if job.ciphertext is not None:
                 self._check_authentic(job)
-            job.set_request(job.request or self._resolver.decode(job.payload, self._require_thread_for_callbacks))
+            check = self._require_thread_for_callbacks
+            job.set_request(job.request or self._resolver.decode(job.payload, check, opened))
             return self._finish_decoding(job, info)
         except _NeedsThreadError as needs_thread:
             job.task_name, job.timeout_ms = needs_thread.args
