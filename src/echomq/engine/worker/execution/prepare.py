@@ -18,14 +18,12 @@ docs/concepts/leases.md.
 
 import asyncio
 import contextlib
-import contextvars
 import logging
-from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from functools import partial
 from threading import get_ident
-from typing import Final, Generic, TypeVar
+from typing import Final, TypeVar
 
 from msgspec import Raw
 
@@ -45,6 +43,7 @@ from echomq.engine.worker.attempt.outcome import (
     action_for_unknown_task,
     describe_timeout,
 )
+from echomq.engine.worker.coalescing import CoalescedRequest
 from echomq.engine.worker.execution.actions import ActionChooser
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources, needs_task_process
 from echomq.engine.worker.execution.hooks import CallbackRunner
@@ -588,58 +587,24 @@ class JobPreparer:
             await self._features.processes.pool.shrink()
 
 
-class _CoalescedRequest(ABC, Generic[T]):
-    """Sends one request for all jobs that are added in the same event loop iteration."""
+class _AttemptInfoLoader(CoalescedRequest[ActiveJob, AttemptInfo | None]):
+    """Loads `AttemptInfo`. It is None for a missing or corrupt row, which the acknowledgement reports."""
 
     def __init__(self, queue: QueueResources) -> None:
+        super().__init__()
         self._queue = queue
-        self._batch: dict[asyncio.Future[T], ActiveJob] = {}
-        self._requests: set[asyncio.Task[None]] = set()
-
-    def add(self, job: ActiveJob) -> asyncio.Future[T]:
-        """Include a job in the next request, and return its part of the reply."""
-        loop = asyncio.get_running_loop()
-        if not self._batch:
-            request = loop.create_task(self._send_batch(), context=contextvars.Context())
-            self._requests.add(request)
-            request.add_done_callback(self._requests.discard)
-        future = loop.create_future()
-        self._batch[future] = job
-        return future
-
-    def close(self) -> None:
-        for request in self._requests:
-            request.cancel()
-
-    @abstractmethod
-    async def _send(self, jobs: Sequence[ActiveJob]) -> list[T]: ...
-
-    async def _send_batch(self) -> None:
-        await asyncio.sleep(0)
-        batch, self._batch = self._batch, {}
-        try:
-            for future, reply in zip(batch, await self._send(list(batch.values())), strict=True):
-                if not future.done():
-                    future.set_result(reply)
-        except Exception as error:
-            for future in batch:
-                if not future.done():
-                    future.set_exception(error)
-
-
-class _AttemptInfoLoader(_CoalescedRequest[AttemptInfo | None]):
-    """Loads `AttemptInfo`. It is None for a missing or corrupt row, which the acknowledgement reports."""
 
     async def _send(self, jobs: Sequence[ActiveJob]) -> list[AttemptInfo | None]:
         verdicts = await self._queue.get_attempt_info([job.job_id for job in jobs])
         return [verdict if isinstance(verdict, AttemptInfo) else None for verdict in verdicts]
 
 
-class _StartReporter(_CoalescedRequest[bool]):
+class _StartReporter(CoalescedRequest[ActiveJob, bool]):
     """Marks jobs as started, and tells for each whether the worker still holds it."""
 
     def __init__(self, queue: QueueResources, default_limit: int) -> None:
-        super().__init__(queue)
+        super().__init__()
+        self._queue = queue
         self._default_limit = default_limit
 
     def _needs_limit(self, job: ActiveJob) -> bool:
