@@ -11,6 +11,7 @@ from pathlib import Path
 from tools.budgets.compare import Verdict, compare, update
 from tools.budgets.idle import IDLE_SCENARIOS, measure_idle
 from tools.budgets.imports import IMPORTS_SCENARIO, measure_imports
+from tools.budgets.lists import LISTS_SCENARIO, measure_lists
 from tools.budgets.measure import Breakdown, measure
 from tools.budgets.scenarios import SCENARIOS
 
@@ -18,6 +19,7 @@ BUDGETS = Path(__file__).with_name("budgets.json")
 STANDALONE_SCENARIOS: dict[str, Callable[[], Breakdown]] = {
     **{name: partial(measure_idle, name) for name in IDLE_SCENARIOS},
     IMPORTS_SCENARIO: measure_imports,
+    LISTS_SCENARIO: measure_lists,
 }
 """The scenarios that do their own counting."""
 ALL_SCENARIOS = (*SCENARIOS, *STANDALONE_SCENARIOS)

@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, TypeVar, cast, overload
 from urllib.parse import quote, quote_plus, unquote
 
-from echomq._utils.error_text import split_cause
+from echomq._utils.error_text import CIPHERTEXT_TAG, split_cause
 from echomq._utils.paths import get_path
 from echomq.errors import InvalidOptionError
 
@@ -74,6 +74,12 @@ _MAX_COMPARISONS: Final = 2_000_000  # Each character is compared once for each 
 _COMPARISONS_PER_TEXT: Final = 10
 # A declared secret of up to this many characters is only hidden where it is a whole word.
 _MAX_WORD_LENGTH: Final = 3
+# Cutting a value can change how this many characters before the cut are shown, even if each has been escaped.
+_CUT_MARGIN: Final = 1024
+_MAX_CUT_LENGTH: Final = 64 * 1024
+_MIN_ITEM_LENGTH: Final = 3  # As in `1, `.
+_SCALAR_TYPES: Final = frozenset({int, float, bool, type(None)})
+_COLLECTIONS: Final = (list, tuple, set, frozenset)
 # Splits a name in any style into words: `apiKey`, `API_KEY` and `api-key` all have the same two.
 _WORD: Final = re.compile(r"[A-Z]{2,}+s(?![a-z])|[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 # These parts mark a secret anywhere in a name, whatever separates its words.
@@ -120,8 +126,8 @@ _SENSITIVE_IN_QUERY: Final = re.compile(r"key|sig|pass|.*signature", re.IGNORECA
 # *marker*, a short piece that each of their matches contains. That search is many times faster, as long as every
 # alternative of the marker begins with a literal character.
 _SECRET_MARKER: Final = re.compile(
-    r"@|Bearer |bearer |Basic |/services/|/webhooks/|A[KS]IA|gh._|github_pat_|glpat-|xox|xapp-|k_live_|k_test_|whsec_"
-    r"|shp|AIza|ya29|GOCSPX|pypi-|sk-|hf_|npm_|SG\.|eyJ|-----BEGIN"
+    r"""://(?:(?!://)[^\s"@])*+@|Bearer |bearer |Basic |/services/|/webhooks/|A[KS]IA|gh._|github_pat_|glpat-|xox"""
+    r"|xapp-|k_live_|k_test_|whsec_|shp|AIza|ya29|GOCSPX|pypi-|sk-|hf_|npm_|SG\.|eyJ|-----BEGIN"
 )
 _LABEL_MARKER: Final = re.compile(r"""=|--|:(?<!\):)(?!//)|,(?<=["'],) ?[b\\"']""")
 
@@ -163,6 +169,7 @@ _LABEL: Final = re.compile(
     re.VERBOSE,
 )
 _PAIR_START: Final = re.compile(r"""[(\[]b?\\*["']\Z""")
+_SECRET_HEADERS: Final = ("authorization", "cookie")
 _EXCEPTION_NAME: Final = re.compile(r"\w*(Error|Exception|Warning)|(Invalid|Expired|Missing|Bad|No)[A-Z]\w*")
 _QUOTED_VALUE: Final = re.compile(r"""b?(\\{0,7}["'])(?P<value>(?:(?!\1)(?:\\.|.))*+)""")
 _QUERY_VALUE: Final = re.compile(r"""[^\s&#"']*+""")
@@ -178,7 +185,7 @@ _IS_IN_HOOK: Final = ContextVar("echomq_is_in_redact_hook", default=False)
 def redact(value: T) -> T:
     """Return a copy of text, bytes or nested data in which whatever looks like a secret is replaced by `REDACTED`.
 
-    Redact text before truncating it, because part of a secret may not be recognized.
+    Redact text before truncating it, because part of a secret may not be recognized. See also `Redactor.preview`.
     """
     return cast("T", _redact(value, 0))
 
@@ -195,7 +202,7 @@ def is_sensitive(name: object, *, is_number: bool = False) -> bool:
     """Return whether the name of an argument, field or header suggests that its value is a secret."""
     if isinstance(name, bytes):
         name = name.decode("latin-1")
-    return isinstance(name, str) and _is_sensitive(name[-_MAX_NAME_LENGTH:], is_number=is_number)
+    return isinstance(name, str) and _is_sensitive(_join_words(name), is_number=is_number)
 
 
 class SecretValues:
@@ -239,7 +246,7 @@ class _SecretSearch:
             return REDACTED
         if isinstance(value, Mapping):
             return {self.hide(key, depth + 1): self.hide(item, depth + 1) for key, item in value.items()}
-        for cls in (list, tuple, set, frozenset):
+        for cls in _COLLECTIONS:
             if isinstance(value, cls):
                 return cls(self.hide(item, depth + 1) for item in value)
         text = next(_spell(value), "")
@@ -400,6 +407,21 @@ class Redactor:
         masked = {name: value for name, value in hooked.items() if name in values and _is_mask(value, values[name])}
         return self._get_quotes().redact(hooked) | self._get_quotes(uses_hook=False).redact(masked)
 
+    def preview(self, value: T, show: Callable[[T], str], length: int) -> str:
+        """Return the first `length` characters of `show(value)`, and only pass to `show` as much of `value` as needed.
+
+        `show` redacts its argument with this redactor, and writes the items in their order, as JSON or `repr` would.
+        """
+        room = length + 2 * _CUT_MARGIN
+        while self._hook is None and room <= _MAX_CUT_LENGTH:  # A hook may decide by any part of the value.
+            # Bytes are hidden as a whole if any part of them quotes a secret.
+            cutter = _Cutter(room, cuts_bytes=not (self.secrets or any(self._get_quotes())))
+            text = show(cutter.cut(value, 0))
+            if not cutter.has_cut or _count_settled(text) >= length:
+                return text[:length]
+            room *= 4  # Much of the start is hidden, so later parts are shown too.
+        return show(value)[:length]
+
     def hide(self, value: T, *, uses_hook: bool = True) -> T:
         """Return what may be shown of something that the hook has no name for, such as a line of the worker's log.
 
@@ -455,6 +477,63 @@ class Redactor:
             cause, rest = split_cause(text) if name == "error" else ("", text)
             return cause + self.hide(rest)
         return text and str(self.value(task, name, text))
+
+
+class _Cutter:
+    """Copies the start of nested data, until it has taken about `room` characters."""
+
+    def __init__(self, room: int, *, cuts_bytes: bool) -> None:
+        self._room = room
+        self._cuts_bytes = cuts_bytes
+        self.has_cut = False
+
+    def cut(self, value: Any, depth: int) -> Any:
+        self._room -= _MIN_ITEM_LENGTH
+        if type(value) is str or (type(value) is bytes and self._cuts_bytes):
+            return self._cut_text(value)
+        if depth >= _MAX_DEPTH:
+            return value
+        if type(value) is dict and not _hides_value(value):
+            return {self._keep_key(key): self.cut(value[key], depth + 1) for key in self._while_room(value)}
+        if type(value) is list or type(value) is tuple:
+            return type(value)(self.cut(item, depth + 1) for item in self._while_room(value))
+        return value
+
+    def _while_room(self, items: Iterable[T]) -> Iterator[T]:
+        for item in items:
+            if self._room <= 0:
+                self.has_cut = True
+                return
+            yield item
+
+    def _keep_key(self, key: T) -> T:
+        self._room -= len(key) if isinstance(key, str) else 0
+        return key
+
+    def _cut_text(self, text: str | bytes) -> str | bytes:
+        start = text[: max(self._room, 0)]
+        self._room -= len(text)
+        # A quoted part of such a header is only recognized by its closing quote, which can be anywhere.
+        if len(start) == len(text) or any(name in str(start).lower() for name in _SECRET_HEADERS):
+            return text
+        self.has_cut = True
+        return start
+
+
+def _count_settled(text: str) -> int:
+    """Return how many characters of a value that was cut and then redacted do not depend on what was cut off.
+
+    Most rules hide up to the end of the text, or look only a few characters ahead. The others, such as the rule for a
+    URL's password, look to the end of a word.
+    """
+    # The closing brackets come after the cut, and can be indented.
+    if (end := len(text.rstrip(")]} \n")) - _CUT_MARGIN) <= 0:
+        return 0
+    word_start = text.rfind(" ", 0, end) + 1
+    # Include the previous word, which may be `Basic`. A hidden quote may have taken the place of a marker.
+    words = text[text.rfind(" ", 0, max(word_start - 1, 0)) + 1 : end] + text[end:].partition(" ")[0]
+    is_undecided = "://" in words or REDACTED in words or _SECRET_MARKER.search(words)
+    return word_start if is_undecided else end
 
 
 class HeuristicLogFilter(logging.Filter):
@@ -530,7 +609,7 @@ def _list_hidden(value: object, shown: object, depth: int = 0, *, is_item: bool 
 
     A number or a very short string in a list, as among a model's `tokens`, is too common to search for.
     """
-    if shown is value or depth >= _MAX_DEPTH:
+    if shown is value or depth >= _MAX_DEPTH or (type(value) in (dict, list) and shown == value):
         return
     if isinstance(value, Mapping):
         items = shown if isinstance(shown, Mapping) else {}
@@ -586,9 +665,12 @@ def _copy(value: Any) -> Any:
     return [_copy(item) for item in value] if isinstance(value, list) else value
 
 
+def _join_words(name: str) -> str:
+    return "_".join(_WORD.findall(name[-_MAX_NAME_LENGTH:])).lower()
+
+
 @lru_cache(maxsize=1024)
-def _is_sensitive(name: str, *, is_number: bool) -> bool:
-    words = "_".join(_WORD.findall(name)).lower()
+def _is_sensitive(words: str, *, is_number: bool) -> bool:
     if _SENSITIVE_PART.search(words.replace("_", "")) or _SENSITIVE_ENDING.search(words):
         return True
     is_token = _SECRET_OR_NUMBER.search(words) and not _COUNT.search(words)
@@ -600,27 +682,46 @@ def _redact(value: Any, depth: int) -> Any:
         return _redact_text(value)
     if isinstance(value, bytes):
         return _redact_text(value.decode("latin-1")).encode("latin-1")
-    if not isinstance(value, dict | list | tuple | set | frozenset | Mapping):
-        return value
-    if depth >= _MAX_DEPTH:
-        return REDACTED
-    if isinstance(value, Mapping):
-        # In a record such as `{"name": "password", "value": "..."}`, the sensitive name is in a field of its own.
-        hides_value = any(_is_label(value.get(field)) for field in ("name", "key", "$echomq"))
-        return {
-            _redact(key, depth + 1): (
-                REDACTED
-                if is_sensitive(key, is_number=isinstance(item, int | float)) or (hides_value and key == "value")
-                else _redact(item, depth + 1)
-            )
-            for key, item in value.items()
-        }
-    items, is_secret = [], False
-    for item in value:
-        items.append(REDACTED if is_secret else _redact(item, depth + 1))
+    if isinstance(value, (dict, Mapping)):
+        return _redact_mapping(value, depth + 1) if depth < _MAX_DEPTH else REDACTED
+    for cls in _COLLECTIONS:
+        if isinstance(value, cls):
+            return cls(_redact_items(value, depth + 1)) if depth < _MAX_DEPTH else REDACTED
+    return value
+
+
+def _redact_mapping(mapping: Mapping[Any, Any], depth: int) -> dict[Any, Any]:
+    shown, hides_value = {}, _hides_value(mapping)
+    for key, item in mapping.items():
+        if type(key) is str and len(key) <= _MAX_NAME_LENGTH and _is_plain_name(key):
+            shown_key, is_secret = key, False
+        else:
+            shown_key, is_secret = _redact(key, depth), is_sensitive(key, is_number=isinstance(item, int | float))
+        if is_secret or (hides_value and key == "value"):
+            shown[shown_key] = REDACTED
+        else:
+            shown[shown_key] = item if type(item) in _SCALAR_TYPES else _redact(item, depth)
+    return shown
+
+
+def _redact_items(items: Collection[Any], depth: int) -> list[Any]:
+    shown, is_secret, is_pair = [], False, len(items) == 2
+    for item in items:
+        shown.append(REDACTED if is_secret else item if type(item) in _SCALAR_TYPES else _redact(item, depth))
         # Hide the next item if this item is a sensitive name, as in `("Cookie", "...")` or `["--password", "..."]`.
-        is_secret = (len(value) == 2 or (isinstance(item, str) and item.startswith("--"))) and _is_label(item)
-    return next(cls for cls in (list, tuple, set, frozenset) if isinstance(value, cls))(items)
+        is_secret = (is_pair or (isinstance(item, str) and item.startswith("--"))) and _is_label(item)
+    return shown
+
+
+@lru_cache(maxsize=1024)
+def _is_plain_name(name: str) -> bool:
+    """Return whether a key neither is a secret nor marks one. The rows of a list repeat the same few keys."""
+    return not is_sensitive(name) and _redact_text(name) == name
+
+
+def _hides_value(record: Mapping[Any, Any]) -> bool:
+    """Return whether another field names the value a secret, as in `{"name": "password", "value": "..."}`."""
+    return "value" in record and any(_is_label(record.get(field)) for field in ("name", "key", "$echomq"))
 
 
 def _is_label(item: object) -> bool:
@@ -629,13 +730,14 @@ def _is_label(item: object) -> bool:
     if not (isinstance(text, str) and re.fullmatch(r"[\w-]+", text)):
         return False
     # Bypass the cache, because the item may itself be a secret, which must not stay in memory.
-    return _is_sensitive.__wrapped__(text[-_MAX_NAME_LENGTH:], is_number=False)
+    return _is_sensitive.__wrapped__(_join_words(text), is_number=False)
 
 
 def _redact_text(text: str) -> str:
     if len(text) < _MIN_TOKEN_LENGTH and text.isalnum():
         return text
-    text = _CIPHERTEXT.sub(ENCRYPTED, text)
+    if CIPHERTEXT_TAG in text:
+        text = _CIPHERTEXT.sub(ENCRYPTED, text)
     if _SECRET_MARKER.search(text):
         text = _SECRET.sub(lambda match: (match[match.lastindex] if match.lastindex else "") + REDACTED, text)
     parts: list[str] = []
@@ -655,13 +757,15 @@ def _redact_text(text: str) -> str:
 def _find_secret(text: str, label: re.Match[str]) -> tuple[int, int]:
     """Return the span of the value that follows a label. It is empty if the value may be shown."""
     name, start = (label["name"] or label["option"])[-_MAX_NAME_LENGTH:], label.end()
+    if _is_plain_label(name):
+        return start, start
     before = text[max(label.start() - 10, 0) : label.start()]
     is_query = before.endswith(("?", "&")) and label[0].endswith("=")
     is_number = _NUMBER.match(text, start) is not None
     # Show the value if the name is harmless, if the name is a list item that does not begin a pair, or if the name is
     # an exception class, as in `InvalidToken: expired`.
     if (
-        not (_is_sensitive(name, is_number=is_number) or (is_query and _SENSITIVE_IN_QUERY.fullmatch(name)))
+        not (is_sensitive(name, is_number=is_number) or (is_query and _SENSITIVE_IN_QUERY.fullmatch(name)))
         or (label["pair"] and not name.startswith("--") and not _PAIR_START.search(before))
         or (label["colon"] and _EXCEPTION_NAME.fullmatch(name))
     ):
@@ -675,9 +779,15 @@ def _find_secret(text: str, label: re.Match[str]) -> tuple[int, int]:
         end = _skip_brackets(text, call.end())
         if text.startswith(tuple(",)]}"), end):
             return start, end
-    is_header = label["colon"] and name.lower().endswith(("authorization", "cookie"))
+    is_header = label["colon"] and name.lower().endswith(_SECRET_HEADERS)
     rest = (_QUERY_VALUE if is_query else _HEADER_VALUE if is_header else _BARE_VALUE).match(text, end)
     return start, rest.end() if rest else end
+
+
+@lru_cache(maxsize=1024)
+def _is_plain_label(name: str) -> bool:
+    """Return whether a label's name is harmless in any context, as most are."""
+    return not (is_sensitive(name) or _SENSITIVE_IN_QUERY.fullmatch(name))
 
 
 def _skip_brackets(text: str, start: int) -> int:

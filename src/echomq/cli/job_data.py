@@ -96,15 +96,22 @@ def json_value(value: object, depth: int = 0) -> JsonValue:
     """Convert decoded data to JSON's types. Other values become their text."""
     if depth > _MAX_DEPTH:
         return "…"
-    if isinstance(value, Mapping):
-        return {str(json_value(key, depth + 1)): json_value(item, depth + 1) for key, item in value.items()}
-    if isinstance(value, list | tuple | set | frozenset):
-        return [json_value(item, depth + 1) for item in value]
+    if type(value) is str and value.isascii():
+        return value
     if isinstance(value, int) and value.bit_length() > 4096:  # Python does not format thousands of digits.
         return "<large int>"
     if value is None or isinstance(value, int | float):
         return value
+    if isinstance(value, Mapping):
+        return {str(json_value(key, depth + 1)): json_value(item, depth + 1) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [json_value(item, depth + 1) for item in value]
     return str(value).encode(errors="replace").decode()
+
+
+def format_arguments(arguments: Mapping[str, object]) -> str:
+    """Format decoded arguments as in a call, such as `user_id=7, plan='pro'`."""
+    return ", ".join(f"{name}={json_value(value)!r}" for name, value in arguments.items())
 
 
 def to_json(value: object) -> str:

@@ -209,6 +209,8 @@ def _format_value(value: JsonValue) -> str:
 
 def escape(text: str) -> str:
     """Escape all non-printable characters, including invisible ones such as a zero-width space."""
+    if text.isprintable():
+        return text
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 

@@ -5,9 +5,9 @@ The dashboard's pages use this for the details of one job (`job_data`), and for 
 """
 
 import json
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from echomq._utils.redaction import ENCRYPTED, Redactor
 from echomq.dashboard.formatting import clip, size
@@ -16,6 +16,8 @@ from echomq.features.output.snapshot import StoredOutput
 from echomq.serialization.envelope import decode_envelope, find_undecrypted
 from echomq.serialization.results import decode_stored_result
 from echomq.tasks import JobRecord
+
+T = TypeVar("T")
 
 _MAX_LENGTH: Final = 20_000
 _MAX_STRING_LENGTH: Final = 2_000
@@ -44,7 +46,7 @@ def job_data(job: JobRecord, redact: Redactor) -> list[JobData]:
     elif (arguments := job.display_arguments) is None:
         parts = [_undecodable("Payload", job.payload, job)]
     elif arguments:
-        parts = [JobData("Arguments", format_value(redact.arguments(job.task, arguments)))]
+        parts = [JobData("Arguments", _preview(redact, arguments, partial(redact.arguments, job.task)))]
     else:
         parts = [JobData("Arguments", None, "None.")]
     if headers := job.headers:
@@ -55,7 +57,7 @@ def job_data(job: JobRecord, redact: Redactor) -> list[JobData]:
         except DecodeError:
             parts.append(_undecodable("Result", job.result, job))
         else:
-            parts.append(JobData("Result", format_value(redact.value(job.task, "result", result))))
+            parts.append(JobData("Result", _preview(redact, result, partial(redact.value, job.task, "result"))))
     return parts
 
 
@@ -101,6 +103,13 @@ def format_value(value: object, limit: int = _MAX_LENGTH, *, indent: bool = True
         if (length := length + len(part)) > limit:
             break
     return clip("".join(parts), limit)
+
+
+def _preview(redactor: Redactor, value: T, redact: Callable[[T], object]) -> str:
+    """Return `format_value(redact(value))`, without redacting the part that is not shown."""
+    # The higher limit lets the redactor see how the text goes on.
+    start = redactor.preview(value, lambda part: format_value(redact(part), _MAX_LENGTH * 5 // 4), _MAX_LENGTH + 1)
+    return clip(start, _MAX_LENGTH)
 
 
 def _is_small(payload: bytes) -> bool:

@@ -15,7 +15,7 @@ from echomq._utils.redaction import REDACTED, Redactor
 from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, find_job, group, has_completed, resolve_target
-from echomq.cli.job_data import json_value, payload_fields, progress_fields, to_json, value_fields
+from echomq.cli.job_data import format_arguments, json_value, payload_fields, progress_fields, to_json, value_fields
 from echomq.cli.lookup import job_not_found, open_app
 from echomq.cli.options import JobArgument, JsonOption, NamespaceOption, RevealOption, UrlOption
 from echomq.cli.output import (
@@ -74,7 +74,7 @@ def show(
             payload = payload_fields(found.payload, redactor)
         else:
             # Do not show the raw payload of a Celery task, which may contain values that its `argsrepr` hides.
-            payload = {"arguments": _format_arguments(found, redactor)}
+            payload = {"arguments": format_arguments(redactor(found.task, found.display_arguments or {}))}
         if found.state is JobState.COMPLETED:
             record |= {
                 "attempts": found.attempt_count,
@@ -140,11 +140,6 @@ def _describe_step(step: Record) -> str:
     notes = {"duration": " after {:g}s", "sender": " (sent by {!r})", "expects": ", and expects {!r}"}
     details = "".join(text.format(step[name]) for name, text in notes.items() if step[name] is not None)
     return f"{step['at']}  {step['kind']} {step['name']!r} {step['summary']}{until}{details}{value}{error}"
-
-
-def _format_arguments(job: JobRecord, redactor: Redactor) -> str:
-    arguments = redactor(job.task, job.display_arguments or {})
-    return ", ".join(f"{name}={json_value(value)!r}" for name, value in arguments.items())
 
 
 def _attempt_fields(attempt: Attempt) -> Record:

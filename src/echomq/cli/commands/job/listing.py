@@ -16,10 +16,11 @@ from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, group
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.filters import FilterArgument, parse_filter
-from echomq.cli.job_data import json_value
+from echomq.cli.job_data import format_arguments, json_value
 from echomq.cli.lookup import open_app, warn_if_lane_unknown, warn_if_queue_unknown
 from echomq.cli.options import JsonOption, LimitOption, NamespaceOption, UrlOption
 from echomq.cli.output import (
+    JsonValue,
     Record,
     format_created_at,
     format_datetime,
@@ -34,6 +35,7 @@ from echomq.client import ListedJob
 from echomq.engine.tasks.states import JobState
 from echomq.features.admin.search.filters import JobFilter
 from echomq.features.admin.search.results import ErrorGroup, ErrorSummary, JobScan
+from echomq.features.history.record import JobRecord
 from echomq.protocol.keys import is_lane_name
 from echomq.serialization.secrets import redactor_for
 
@@ -158,12 +160,9 @@ def _explain_no_jobs(app: EchoMQ, wanted: JobFilter) -> None:
 def _job_row(listed: ListedJob, redactor: Redactor, *, json: bool) -> Record:
     job, is_completed = listed.record, listed.record.state is JobState.COMPLETED
     redactor = redactor_for(job.payload, redactor)
-    arguments = (
-        None if (decoded := job.display_arguments) is None else json_value(redactor.arguments(job.task, decoded))
-    )
     # The first line holds the exception type and message.
     error = job.error if json else (job.error or "").strip().partition("\n")[0]
-    row: Record = {
+    return {
         "job_id": str(job.job_id),
         "queue": job.queue,
         "state": str(job.state),
@@ -181,13 +180,21 @@ def _job_row(listed: ListedJob, redactor: Redactor, *, json: bool) -> Record:
         # An unfinished job without a payload is corrupt, so its number of attempts is unknown.
         "attempts": None if job.payload is None and not is_completed else job.attempt_count,
         "worker": job.attempts[-1].worker if is_completed else None,
-        "arguments": arguments,
+        "arguments": _show_arguments(job, redactor, json=json),
         "error": redactor.text(job.task, "error", error),
     }
-    if not json and isinstance(arguments, dict):
-        text = ", ".join(f"{name}={value!r}" for name, value in arguments.items())
-        row["arguments"] = ellipsize(text, _MAX_ARGUMENTS_LENGTH)
-    return row
+
+
+def _show_arguments(job: JobRecord, redactor: Redactor, *, json: bool) -> JsonValue:
+    """Return all the arguments for JSON, and their start for a table."""
+    if (arguments := job.display_arguments) is None:
+        return None
+    if json:
+        return json_value(redactor.arguments(job.task, arguments))
+    start = redactor.preview(
+        arguments, lambda values: format_arguments(redactor.arguments(job.task, values)), _MAX_ARGUMENTS_LENGTH + 1
+    )
+    return ellipsize(start, _MAX_ARGUMENTS_LENGTH)
 
 
 def _drop_columns(rows: list[Record], wanted: JobFilter) -> list[Record]:
