@@ -92,5 +92,10 @@ class QueueFeatures:
             may_block=self.limiters.may_block,
             end_steps=partial(end_steps, queue, workflows(queue.keys.queue, queue.keys.shard)),
             resume_output=self.output.resume,
-            close=self.output.close,
+            close=self.close,
         )
+
+    async def close(self, timeout_s: float) -> None:
+        """Wait for the progress and the output that no acknowledgement has sent."""
+        await self.output.progress.close(timeout_s)
+        await self.output.close(timeout_s)

@@ -1,5 +1,6 @@
 """`complete_recorded`, `read_history`, `save_failures` and receipts."""
 
+import json
 from collections.abc import Sequence
 
 import pytest
@@ -95,6 +96,18 @@ def test_last_report_is_kept_only_with_a_stored_result(case: Case) -> None:
     results = [case.body.run(get_result(case.keys, job_id)) for job_id in jobs[:3]]
     assert [each.progress for each in results if isinstance(each, Finished)] == [b"stored", b"unsent", None]
     assert not {case.keys.job_result(J3), case.keys.job_result(J4)} & case.body.dump().keys()
+
+
+def test_unsent_report_is_published_only_for_the_holder_of_the_job(case: Case) -> None:
+    seed = case.seed()
+    for job_id in (J1, J2, J3):
+        seed.active(job_id, 1, expires=1, progress=b"stored")
+    case.given(seed)
+    case.body.subscribe()
+    items = [Completion(J1, ONE), Completion(J2, ONE), Completion(J3, TWO), Completion(J4, ONE)]
+    case.body.run(complete_reported(case.keys, items, [b"", b"unsent", b"stale", b"gone"], b"r", RETENTION))
+    events = [json.loads(message) for channel, message in case.body.published() if channel == case.keys.events]
+    assert events == [{"event": "progress", "job": str(J2), "progress": "unsent"}]
 
 
 def test_records_and_receipts_are_optional(case: Case) -> None:

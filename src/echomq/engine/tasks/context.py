@@ -466,8 +466,8 @@ class Context:
     def progress(self, fraction: float | None = None, message: object = None, data: object = None) -> None:
         """Replace the job's progress report, and publish it to subscribers.
 
-        The last report is kept after the job has ended. If the server is unreachable or out of memory, the report is
-        dropped.
+        Of reports in quick succession, only the latest is sent: within 0.25 seconds, and before the attempt's outcome.
+        The last report is kept after the job has ended. If the server is unreachable or out of memory, it is dropped.
 
         Args:
             fraction: The completed share of the work, which is clamped to the range from 0 to 1. NaN is left out.

@@ -113,6 +113,16 @@ class JobProcess(Protocol):
         """Whether the task has been interrupted, and is in a database commit."""
 
 
+class ReportSender(Protocol):
+    """What the acker needs of the `ProgressSender` that may still have an attempt's last report."""
+
+    def hand_over(self, job: "ActiveJob") -> bytes:
+        """Return the job's unsent report, or `b""`, for a completion that takes it along."""
+
+    async def flush(self, job: "ActiveJob") -> None:
+        """Send the job's unsent report, even if it has been dropped before."""
+
+
 class Attachment:
     """Base class through which a feature, such as rate limits, takes part in one attempt. Every method is optional.
 
@@ -355,7 +365,9 @@ class ActiveJob(AttemptState):
     last_report: bytes = b""
     """The job's last progress report, which can be from an earlier attempt."""
     unsent_report: bytes = b""
-    """That report, until the server has stored it. A completion takes it along."""
+    """That report, until the server has stored it. The acknowledgement takes it along."""
+    progress_sender: ReportSender | None = None
+    """Set once this attempt has reported progress."""
     recorded_retry: tuple[Any, int] | None = None
     """The error and the delay in milliseconds, if the handler has enqueued another job as its retry.
 

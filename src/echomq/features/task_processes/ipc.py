@@ -21,8 +21,10 @@ memory, whose layout is at the end of this file.
 
 import mmap
 import signal
+import struct
 import sys
 import threading
+import zlib
 from collections.abc import Sequence
 from enum import IntEnum
 from types import ModuleType
@@ -44,6 +46,7 @@ from echomq.features.task_processes.code_files import FileState
 from echomq.features.task_processes.debugging import MAX_DUMP_BYTES
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord
+from echomq.protocol.validation import MAX_PROGRESS_BYTES
 
 PROCESS_MARKER: Final = "echomq-process"
 """A command-line argument that identifies task processes that are not forks, for example in `ps`."""
@@ -218,6 +221,8 @@ class SharedFlag(IntEnum):
     """Set by the process while its interrupted task is in a database commit."""
     IS_EXITING_LIFESPANS = 7
     """Set by the process when its lifespans begin to exit. It then gets no further job, and more time to exit."""
+    READS_REPORTS = 8
+    """Set by the worker while it looks for the running attempt's progress reports in `SHARED_REPORT`."""
 
 
 SHARED_STOP_REASON: Final = slice(len(SharedFlag), 2048)
@@ -226,7 +231,12 @@ SHARED_STOP_REASON: Final = slice(len(SharedFlag), 2048)
 SHARED_STACK: Final = slice(SHARED_STOP_REASON.stop, 10_240)
 """The next part: the running job's id, a newline and its stack."""
 
-SHARED_NOTICES: Final = slice(SHARED_STACK.stop, 1 << 20)
+_REPORT_HEADER: Final = struct.Struct("QII")  # The report's number, size and checksum.
+
+SHARED_REPORT: Final = slice(SHARED_STACK.stop, SHARED_STACK.stop + _REPORT_HEADER.size + MAX_PROGRESS_BYTES)
+"""The next part: the latest progress report. The worker can read it even while the task holds the GIL."""
+
+SHARED_NOTICES: Final = slice(SHARED_REPORT.stop, 1 << 20)
 """The next part: the stop reasons that raise no exception (`append_notice`). Only the pages in use take memory."""
 
 SHARED_CRASH_DUMP: Final = slice(SHARED_NOTICES.stop, SHARED_NOTICES.stop + MAX_DUMP_BYTES)
@@ -244,6 +254,29 @@ def write_shared(memory: mmap.mmap, part: slice, text: str) -> None:
 def read_shared(memory: mmap.mmap, part: slice) -> str:
     """Return the text that `write_shared` has stored."""
     return memory[part].rstrip(b"\0").decode(errors="replace")
+
+
+def pack_report(number: int, report: bytes) -> bytes:
+    """Return the start of `SHARED_REPORT` for a report. Its `number` tells it from an equal report before it."""
+    return _REPORT_HEADER.pack(number, len(report), zlib.crc32(report, number)) + report
+
+
+class ReportReader:
+    """Reads the reports that one attempt writes to `SHARED_REPORT`. Create it before the attempt writes the first."""
+
+    def __init__(self, memory: mmap.mmap) -> None:
+        self._memory = memory
+        self._number = _REPORT_HEADER.unpack_from(memory, SHARED_REPORT.start)[0]
+
+    def __call__(self) -> bytes | None:
+        """Return the latest report if it is new. One that is being overwritten is skipped, as a newer one follows."""
+        content = self._memory[SHARED_REPORT]
+        number, size, checksum = _REPORT_HEADER.unpack_from(content)
+        report = content[_REPORT_HEADER.size : _REPORT_HEADER.size + size]
+        if number == self._number or zlib.crc32(report, number) != checksum:
+            return None
+        self._number = number
+        return report
 
 
 def find_task(module: ModuleType, qualname: str, name: str) -> Task[..., object]:

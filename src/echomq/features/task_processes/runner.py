@@ -27,6 +27,7 @@ from echomq.features.steps.replay import JournalReply
 from echomq.features.task_processes.ipc import (
     TASK_PROCESS_HOOKS,
     LoadRequest,
+    ReportReader,
     RunRequest,
     RunResult,
     SharedFlag,
@@ -48,6 +49,7 @@ class PoolRunner:
         self.pool = pool
         self.steps = steps
         self.progress = progress
+        self.reporting_tasks: set[str] = set()  # The tasks that have reported progress. Other jobs are not watched.
         self.needs_results = bool(resources.middleware.hooks("on_success"))
         self._retry_defaults = RetryDefaults(resources.options.max_attempts, resources.options.retry_backoff)
         self._middleware = resources.middleware.origins(*TASK_PROCESS_HOOKS)
@@ -90,6 +92,7 @@ class ProcessAttempt:
         "_expiry",
         "_invoker",
         "_is_sent",
+        "_is_watched",
         "_job",
         "_members",
         "_process",
@@ -110,6 +113,7 @@ class ProcessAttempt:
         self._events = events
         self._process: TaskProcess | None = None
         self._is_sent = False
+        self._is_watched = False
         self._expiry: asyncio.TimerHandle | None = None
 
     # Called by the executor
@@ -129,6 +133,8 @@ class ProcessAttempt:
         if type(job) is ActiveBatch:
             self._members = [member for member in job.jobs if member.has_started]
             request = replace(request, items=[*map(self._create_request, self._members)])
+        if job.task_name in self._runner.reporting_tasks:
+            self._watch_reports(process)
         process.send(request, self)
         process.job_count += 1
         self._is_sent = True
@@ -157,6 +163,8 @@ class ProcessAttempt:
         """End the attempt with `error`, and kill its process if that has been sent the job."""
         process, self._process, pool = self._process, None, self._runner.pool
         self._cancel_expiry()
+        if self._is_watched and process is not None:
+            self._unwatch_reports(process)
         if process is None:
             pool.withdraw(self)
         elif self._is_sent:
@@ -188,6 +196,8 @@ class ProcessAttempt:
         """Free the process first, so that it runs its next job while the executor ends this one."""
         job, process, self._process = self._job, self._process, None
         assert process is not None
+        if self._is_watched:
+            self._unwatch_reports(process)
         if result.imported_files:
             self._runner.pool.code.add(result.imported_files)
         if not result.has_standard_streams:
@@ -211,7 +221,22 @@ class ProcessAttempt:
     async def on_update(self, request: UpdateRequest) -> UpdateReply:
         """Carry out the task's request."""
         job = self._job if request.item is None else self._members[request.item]
+        if request.kind == "progress" and self._process is not None:
+            if self._is_watched:
+                self._runner.progress.collect(self._job)  # A report in the shared memory is older than this one.
+            else:
+                self._runner.reporting_tasks.add(job.task_name)
+                self._watch_reports(self._process)
         return await self._runner.forward_update(job, request)
+
+    def _watch_reports(self, process: TaskProcess) -> None:
+        """Let the task leave its progress reports in the shared memory, which saves a request for each."""
+        self._is_watched = self._runner.progress.watch(self._job, ReportReader(process.flags))
+        process.flags[SharedFlag.READS_REPORTS] = self._is_watched
+
+    def _unwatch_reports(self, process: TaskProcess) -> None:
+        self._is_watched = process.flags[SharedFlag.READS_REPORTS] = False
+        self._runner.progress.unwatch(self._job)
 
     def _create_request(self, job: ActiveJob) -> RunRequest:
         return RunRequest(

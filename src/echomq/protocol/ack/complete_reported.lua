@@ -13,23 +13,27 @@
 --   {token}          fencing token from the claim
 --   {result_ttl_ms}  how long to store the result and the report; empty or 0 stores neither
 --   {result}         the job's result
---   {progress}       a report of up to 8192 bytes that `update_progress` has failed to store; empty keeps the row's
+--   {progress}       a report of up to 8192 bytes that `update_progress` has not stored; empty keeps the row's
 -- Reply:
 --   `[status, ...]`: as for `complete_many`
 --
 -- A worker calls this for jobs that have reported progress. It is a separate transition so that other jobs do not pay
 -- for reading the report, and can still use the native command.
---@use read_fields
+--
+-- A `progress` argument is published as by `update_progress`, ahead of the outcome, after which readers stop.
+--@use load_attempt
+--@use publish_progress
 
 local wrapped = {}
 --@wrapped
 
-local inner_args, ids, reports = { receipt_ttl_ms, max_jobs, max_bytes, max_age_ms, records }, {}, {}
+local inner_args = { receipt_ttl_ms, max_jobs, max_bytes, max_age_ms, records }
+local ids, reports, events = {}, {}, {}
 if #ARGV - more_args_at >= 1000 * more_args_width then
   return redis.error_reply('ERR complete_reported takes at most 1000 jobs')
 end
 for at = more_args_at, #ARGV, more_args_width do
-  local id, ttl_ms, unsent = ARGV[at], ARGV[at + 2], ARGV[at + 4]
+  local id, token, ttl_ms, unsent = ARGV[at], ARGV[at + 1], ARGV[at + 2], ARGV[at + 4]
   if #unsent > 8192 then
     return redis.error_reply('ERR the progress has ' .. #unsent .. ' bytes and the limit is 8192')
   end
@@ -37,9 +41,16 @@ for at = more_args_at, #ARGV, more_args_width do
     inner_args[#inner_args + 1] = ARGV[at + offset]
   end
   ids[#ids + 1] = id
-  if (tonumber(ttl_ms) or 0) > 0 then
-    reports[#ids] = unsent ~= '' and unsent or read_fields(base_key .. 'job:' .. id, 'progress').progress
+  local job = load_attempt(base_key .. 'job:' .. id, token, 'progress')
+  if job and unsent ~= '' then
+    events[#events + 1] = { id = id, report = unsent }
   end
+  if job and (tonumber(ttl_ms) or 0) > 0 then
+    reports[#ids] = unsent ~= '' and unsent or job.progress
+  end
+end
+for _, event in ipairs(events) do
+  publish_progress(base_key, event.id, event.report)
 end
 local replies = wrapped.complete_recorded({ active_key, base_key }, inner_args)
 for i, status in ipairs(replies) do

@@ -17,7 +17,7 @@
 -- cannot overwrite the value. The event goes to the queue's pub/sub channel `events`. A failed publish is ignored,
 -- because the progress is already stored.
 --@use check_optional_token
---@use to_utf8
+--@use publish_progress
 
 if #progress > 8192 then
   return redis.error_reply('ERR the progress has ' .. #progress .. ' bytes and the limit is 8192')
@@ -26,7 +26,6 @@ local rejection = check_optional_token(job_key, token)
 if rejection then
   return rejection
 end
-local event = cjson.encode({ event = 'progress', job = to_utf8(id), progress = to_utf8(progress) })
 redis.call('HSET', job_key, 'progress', progress)
-redis.pcall('PUBLISH', base .. 'events', event)
+publish_progress(base, id, progress)
 return 1

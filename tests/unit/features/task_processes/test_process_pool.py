@@ -199,6 +199,7 @@ class TestUpdates:
             raise ServerError("ERR rejected", operation="save_step")
 
         monkeypatch.setattr(AsyncSessionRunner, "run", save_step)
+        monkeypatch.setattr(AsyncSessionRunner, "run_all", save_step)
         monkeypatch.setattr(OutputChannel, "apply", lambda *_: [])  # It would wait for a server.
         action = await harness.run(harness.register(cpu_tasks.report))
         assert isinstance(action, RetryAction)

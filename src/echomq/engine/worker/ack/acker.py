@@ -508,6 +508,8 @@ async def send_ack(queue: QueueResources, ack: PendingAck, history: HistoryWrite
         except EchoMQError as error:  # If the ack fails too, both are sent again.
             LOG.debug("Queue %s: failed to record the %s of %r: %s", job.queue, what, job, error)
 
+    if job.progress_sender is not None and type(action) is not Completion:
+        await job.progress_sender.flush(job)
     records = []
     failures = history.failures(job, action.error) if isinstance(action, RetryAction | BuryAction) else None
     if failures is not None and not is_cancellation(action):
@@ -529,7 +531,8 @@ def _send_completions(
     if not acks[0].job.last_report:
         return queue.run(complete_recorded, items, records, history.retention)
     items = [replace(item, result_ttl_ms=report_ttl_ms(ack.job, item)) for ack, item in zip(acks, items, strict=True)]
-    return queue.run(complete_reported, items, [ack.job.unsent_report for ack in acks], records, history.retention)
+    unsent = [b"" if (sender := ack.job.progress_sender) is None else sender.hand_over(ack.job) for ack in acks]
+    return queue.run(complete_reported, items, unsent, records, history.retention)
 
 
 def _continues_without_crash(action: AckAction) -> bool:

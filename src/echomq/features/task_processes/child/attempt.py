@@ -10,8 +10,6 @@ from contextvars import copy_context
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from msgspec.structs import replace
-
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.interrupts import is_any_thread_committing
 from echomq._utils.remote_errors import ExceptionInfo, capture_exception
@@ -127,13 +125,13 @@ def _create_backend(
     """Return the backend for the attempt, or with `item` for one call of a `HookRequest`."""
     return IpcContextBackend(
         run_id,
-        channel.send_update if item is None else lambda update: channel.send_update(replace(update, item=item)),
+        channel,
         backend_of(loaded.task).workflow_backend,
         _keys_of(request.key_prefix),
         backoff,
-        channel.flags,
         loaded.resources,
         loaded.app,
+        item,
     )
 
 

@@ -1,5 +1,6 @@
 """A task process's end of the socket to its worker."""
 
+import itertools
 import mmap
 import os
 import socket
@@ -15,6 +16,7 @@ from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq.engine.session.results.diagnostics import ResultWait
 from echomq.features.task_processes.ipc import (
     MAX_REQUEST_BYTES,
+    SHARED_REPORT,
     HookRequest,
     Request,
     RunResult,
@@ -22,11 +24,13 @@ from echomq.features.task_processes.ipc import (
     UpdateReply,
     UpdateRequest,
     WaitReport,
+    pack_report,
     read_notice,
 )
 from echomq.features.task_processes.subprocesses import (
     kill_own_group,
 )
+from echomq.protocol.validation import MAX_PROGRESS_BYTES
 
 _decode: Final[Callable[[bytearray], Request | UpdateReply]] = msgspec.msgpack.Decoder(Request | UpdateReply).decode
 
@@ -43,6 +47,7 @@ class WorkerChannel:
         self._pid = os.getpid()
         self._run_id: int | None = None
         self._update_count = 0
+        self._report_numbers = itertools.count(1)
         self._lock = threading.RLock()  # Unlike a plain lock, it can only be released by its owner.
 
     @property
@@ -74,6 +79,17 @@ class WorkerChannel:
             reply = self.send_update(WaitReport(run_id, wait.queue, str(wait.job_id), wait.started_at, wait.deadline))
             if reply.exhausted_resource is not None:
                 raise DeadlockError(str(wait.job_id), reply.exhausted_resource, is_lane=reply.is_lane_deadlock)
+
+    def share_report(self, run_id: int, report: bytes) -> bool:
+        """Replace the progress report in the shared memory. Return False if it has to be sent instead."""
+        if not self.flags[SharedFlag.READS_REPORTS] or len(report) > MAX_PROGRESS_BYTES:
+            return False
+        content = pack_report(next(self._report_numbers), report)
+        place = slice(SHARED_REPORT.start, SHARED_REPORT.start + len(content))
+        if self.is_fork or run_id != self._run_id:
+            return False
+        self.flags[place] = content
+        return True
 
     def send_update(self, request: UpdateRequest | WaitReport) -> UpdateReply:
         """Send a request of the running task, and wait for the reply."""

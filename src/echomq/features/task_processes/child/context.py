@@ -5,7 +5,6 @@
 
 import mmap
 import threading
-from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -20,6 +19,7 @@ from echomq.features.output.writer import OutputChange, may_be_open
 from echomq.features.steps.attempt import StepBackend
 from echomq.features.steps.replay import JournalReply, Replay
 from echomq.features.steps.sync import request_journal
+from echomq.features.task_processes.child.channel import WorkerChannel
 from echomq.features.task_processes.child.loading import AppParts
 from echomq.features.task_processes.ipc import SharedFlag, UpdateReply, UpdateRequest
 from echomq.features.workflows.handle import WorkflowBackend
@@ -52,6 +52,7 @@ class IpcContextBackend(StepBackend):
 
     The asynchronous methods are for a task that runs its own event loop, which they block until the worker replies.
     Only child workflows use this process's own connection, and with `app` the forks that the task makes.
+    With `item`, the backend is for that call of a `HookRequest`.
     """
 
     # Ask for the journal even on a first attempt, when it is empty. The request is how the worker learns that the job
@@ -61,20 +62,21 @@ class IpcContextBackend(StepBackend):
     def __init__(
         self,
         run_id: int,
-        send: Callable[[UpdateRequest], UpdateReply],
+        channel: WorkerChannel,
         workflow_backend: WorkflowBackend,
         keys: QueueKeys,
         backoff: Backoff,
-        flags: mmap.mmap,
         lifespan_resources: LifespanResources,
         app: AppParts | None,
+        item: int | None = None,
     ) -> None:
         super().__init__(workflow_backend, keys, backoff)
         self.lifespan_resources = lifespan_resources
         self._app = app
         self._run_id = run_id
-        self._send = send
-        self._flags = flags
+        self._channel = channel
+        self._flags = channel.flags
+        self._item = item
         self._has_emitted = False
         self._open_owners: set[str] = set()  # The steps and items whose chunks from this attempt are not final.
 
@@ -89,10 +91,12 @@ class IpcContextBackend(StepBackend):
         return bool(self._flags[SharedFlag.IS_STOPPING])
 
     def update(self, job: ActiveJob, data: bytes) -> None:
-        """Send an update and wait for the worker's reply."""
+        """Leave a progress report in the shared memory if possible, and otherwise send it and wait for the reply."""
         if len(data) > MAX_PROGRESS_BYTES:  # It may not fit in a request.
             data = fit_progress(job, data)
-        self._exchange(job, UpdateRequest(self._run_id, "progress", data))
+        # The memory holds a single report, but each item of a batch has its own.
+        if job.batch is not None or not self._channel.share_report(self._run_id, data):
+            self._exchange(job, UpdateRequest(self._run_id, "progress", data))
 
     async def aupdate(self, job: ActiveJob, data: bytes) -> None:
         """Asynchronous version of `update`."""
@@ -137,9 +141,11 @@ class IpcContextBackend(StepBackend):
         replay.branches.running = _RunningSteps(self._flags)
 
     def _exchange(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
-        if job.batch is not None:
+        if self._item is not None:
+            request = replace(request, item=self._item)
+        elif job.batch is not None:
             request = replace(request, item=list(job.batch.jobs).index(job))
-        reply = self._send(request)
+        reply = self._channel.send_update(request)
         if reply.is_fork and self._app is not None:
             return self._write_from_fork(self._app, job, request)
         if reply.error is not None:

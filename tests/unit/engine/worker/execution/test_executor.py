@@ -1,17 +1,20 @@
 """Tests for turning a task's result or exception into an acknowledgement."""
 
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import pytest
 
-from echomq import Context, Fail, JobId, Retry, Snooze
+from echomq import Context, Fail, Retry, Snooze
+from echomq.engine.session.runner_aio import AsyncSessionRunner
 from echomq.engine.worker.attempt import outcome
 from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.execution.progress import ProgressSender
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion
+from echomq.protocol.call import Call
 from tests.unit.engine.worker.execution import cpu_tasks
 from tests.unit.engine.worker.execution.harness import (
     ExecutorHarness,
@@ -20,7 +23,6 @@ from tests.unit.engine.worker.execution.harness import (
     logged_events,
     payload_for,
 )
-from tests.unit.engine.worker.helpers import stub_call
 
 async_and_sync = pytest.mark.parametrize("kind", ["coroutine", "thread"])
 
@@ -197,13 +199,14 @@ async def test_result_is_discarded_silently_when_storage_is_disabled(
 async def test_connection_error_while_publishing_yielded_progress_does_not_fail_job(
     harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    sent: list[bytes] = []
+    sent: list[object] = []
 
-    async def update_progress(_job_id: JobId, progress: bytes, **_: object) -> None:
-        sent.append(progress)
+    async def run_all(_runner: object, calls: Sequence[Call[object]]) -> None:
+        sent.extend(call.args[0] for call in calls)
         raise DisconnectedError("connection lost")
 
-    stub_call(monkeypatch, "update_progress", update_progress)
+    monkeypatch.setattr(AsyncSessionRunner, "run_all", run_all)
+    monkeypatch.setattr(ProgressSender, "_defer", lambda *_: False)
 
     @harness.app.task
     async def stream() -> AsyncIterator[object]:
