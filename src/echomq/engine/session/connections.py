@@ -586,6 +586,10 @@ class SyncConnectionManager:
         """Return the shared connector. With `connect`, a new connector connects now or raises."""
         if self._fake is not None:
             return self._fake
+        # A test may have blocked this server since the connector was created.
+        is_under_test = ACTIVE_OVERRIDES or (TEST_DETECTORS and is_test_detected())
+        if not is_under_test and (connector := self._connector) is not None:
+            return connector
         self._address.check_allowed()
         with self._lock:
             if self._is_closed:
@@ -620,9 +624,7 @@ class SyncConnectionManager:
             and (writer := self.job_writer(call.keys[0])) is not self
         ):
             return writer.run(call)
-        # A test may have blocked this server since the connector was created, and only `connector()` checks that.
-        is_under_test = ACTIVE_OVERRIDES or (TEST_DETECTORS and is_test_detected())
-        connector = (None if is_under_test else self._connector) or self.connector()
+        connector = self.connector()
         try:
             return connector.run(call)
         except DisconnectedError:
