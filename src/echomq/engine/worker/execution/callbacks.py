@@ -110,7 +110,7 @@ def _contains_callbacks(value: object, split: Callable[[Any], Iterable[object] |
     """Search nested data. `split` returns the parts of an object that is not built in, or None if it has a callback."""
     pending: list[Any] = [value]
     parts: Iterable[object] | None
-    for _ in range(_MAX_PARTS):
+    for remaining in reversed(range(_MAX_PARTS)):
         cls = type(part := pending.pop())
         try:
             if cls in BUILT_IN_CLASSES:
@@ -126,9 +126,9 @@ def _contains_callbacks(value: object, split: Callable[[Any], Iterable[object] |
                 pending += [each for each in parts if type(each) not in SCALAR_TYPES]
         except BaseException:  # Only the application's code can have raised.
             return True
-        if not pending:
-            return False
-    return True
+        if not pending or len(pending) > remaining:
+            break
+    return bool(pending)
 
 
 def _hint_has_callbacks(hint: object, types: TypeRegistry, names: tuple[str, ...]) -> bool:
