@@ -32,7 +32,7 @@ from tests.support.callgrind import read_count, write_launcher
 from tests.support.connection import RawConnection
 from tests.support.servers import valkey_server
 from tools.budgets import process_task
-from tools.budgets.process_task import CALLS, DIRECTORY_VARIABLE, GATE, INLINED_SINCE_PYTHON_3_12
+from tools.budgets.process_task import CALLS, DIRECTORY_VARIABLE, GATE, INLINED_SINCE_PYTHON_3_12, is_json_decoder
 from tools.budgets.scenarios import SCENARIOS, Flow
 
 JOB_INTERVAL_S = 0.01
@@ -57,13 +57,15 @@ class Meter:
         self._calls: list[tuple[str, str]] = []
         self._producer_thread: int | None = None
 
-    def profile(self, frame: FrameType, event: str, _: object) -> None:
+    def profile(self, frame: FrameType, event: str, function: object) -> None:
         """Record a call. Those of other packages are left out, because they depend on the installed versions."""
-        if event != "call" or frame.f_code.co_name in INLINED_SINCE_PYTHON_3_12:
+        if not (module := frame.f_globals.get("__name__", "")).startswith("echomq."):
             return
-        if (module := frame.f_globals.get("__name__", "")).startswith("echomq."):
-            metric = "producer_calls" if threading.get_ident() == self._producer_thread else "worker_calls"
-            self._calls.append((metric, f"{module}:{frame.f_code.co_qualname}"))
+        side = "producer" if threading.get_ident() == self._producer_thread else "worker"
+        if event == "call" and frame.f_code.co_name not in INLINED_SINCE_PYTHON_3_12:
+            self._calls.append((f"{side}_calls", f"{module}:{frame.f_code.co_qualname}"))
+        elif event == "c_call" and is_json_decoder(function):
+            self._calls.append(("decodes", f"{side} {module}:{frame.f_code.co_qualname}"))
 
     @contextmanager
     def producing(self) -> Iterator[None]:
@@ -193,14 +195,17 @@ class Workload:
             self._run_jobs(WARM_UP_JOBS if scenario.delays_acks else None)
             with meter.without_lua_collector():
                 samples = [meter.sample(self._run_jobs) for _ in range(scenario.samples)]
-        return summarize(samples, scenario.jobs)
+        breakdown = summarize(samples, scenario.jobs)
+        if not scenario.counts_decodes:
+            breakdown.pop("decodes", None)
+        return breakdown
 
     def _run_jobs(self, count: int | None = None) -> None:
         scenario = self._scenario
         for number in range(count or scenario.jobs):
             with self._meter.producing():
                 task = self._task.options(**scenario.job_options(number)) if scenario.job_options else self._task
-                task.enqueue(*scenario.args(number))
+                handle = task.enqueue(*scenario.args(number))
             self._enqueued += 1
             self._stepper.run_until(lambda: self.worker.running == 1)
             if scenario.in_process:
@@ -211,6 +216,9 @@ class Workload:
             self._stepper.advance(JOB_INTERVAL_S)
             if not scenario.delays_acks:
                 self._stepper.run_until(self._is_acknowledged)
+            if scenario.reads_results:
+                with self._meter.producing():
+                    handle.result()
         if scenario.delays_acks:
             self._stepper.advance(ACK_DELAY_S)
             self._stepper.run_until(self._is_acknowledged)

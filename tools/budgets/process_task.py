@@ -8,6 +8,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+import msgspec
+
 from echomq import EchoMQ, Task
 from tools.budgets.scenarios import SCENARIOS
 
@@ -42,11 +44,18 @@ def _report_and_wait() -> None:
         gate.read(1)
 
 
+def is_json_decoder(function: object) -> bool:
+    """Return whether a C function parses JSON."""
+    return function is msgspec.json.decode or type(getattr(function, "__self__", None)) is msgspec.json.Decoder
+
+
 def _profile(frame: FrameType, event: str, function: object) -> None:
     if not (module := frame.f_globals.get("__name__", "")).startswith("echomq."):
         return
     if event == "call" and frame.f_code.co_name not in INLINED_SINCE_PYTHON_3_12:
         _calls.append(("process_calls", f"{module}:{frame.f_code.co_qualname}"))
+    elif event == "c_call" and is_json_decoder(function):
+        _calls.append(("decodes", f"process {module}:{frame.f_code.co_qualname}"))
     elif event == "c_call":
         name = ".".join(filter(None, (function.__module__, getattr(function, "__qualname__", ""))))
         if name.startswith(SYSTEM_FUNCTIONS):

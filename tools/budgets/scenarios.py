@@ -8,6 +8,11 @@ from typing import Any
 from echomq import Backoff
 
 LANES = 10
+ROWS = [
+    {"id": row, "name": f"Customer {row}", "email": f"customer{row}@example.com", "total": row * 1.25, "paid": True}
+    for row in range(2000)
+]
+"""About 190 kB as JSON."""
 
 
 class Flow(Enum):
@@ -35,6 +40,8 @@ class Scenario:
         flow: How jobs reach the worker.
         in_process: Whether the task runs in a task process, instead of a thread.
         delays_acks: Whether the worker collects the acknowledgements of such jobs, instead of sending each at once.
+        reads_results: Whether the producer reads the result of each job once the job has ended. Not in a backlog.
+        counts_decodes: Whether to count how often each process decodes JSON.
         jobs: The number of jobs in a sample.
         samples: The number of samples.
     """
@@ -46,6 +53,8 @@ class Scenario:
     flow: Flow = Flow.ONE_BY_ONE
     in_process: bool = False
     delays_acks: bool = False
+    reads_results: bool = False
+    counts_decodes: bool = False
     jobs: int = 10
     samples: int = 12
 
@@ -62,6 +71,14 @@ def _return_value(order_id: int) -> int:
     return order_id
 
 
+def _take_rows(rows: list[dict[str, Any]]) -> None:
+    pass
+
+
+def _return_rows(order_id: int) -> list[dict[str, Any]]:
+    return ROWS
+
+
 def _fail(order_id: int) -> None:
     raise ValueError(f"Order {order_id} has no address")
 
@@ -75,4 +92,9 @@ SCENARIOS = {
     "removal": Scenario(_fail, task_options={"max_attempts": 1}, flow=Flow.REMOVAL, jobs=50, samples=4),
     "backlog": Scenario(_return_nothing_async, flow=Flow.BACKLOG, jobs=500, samples=4),
     "process": Scenario(_return_nothing, in_process=True, delays_acks=True),
+    "rows": Scenario(_take_rows, lambda _: (ROWS,), delays_acks=True, counts_decodes=True, samples=4),
+    "rows-process": Scenario(
+        _take_rows, lambda _: (ROWS,), in_process=True, delays_acks=True, counts_decodes=True, samples=4
+    ),
+    "rows-result": Scenario(_return_rows, reads_results=True, counts_decodes=True, jobs=5, samples=4),
 }
