@@ -36,6 +36,9 @@ It gets the task name, the version, the stored arguments and the timeout. It can
 the worker does in order to move that work from its event loop to a thread.
 """
 
+UNDECODED: Final = Arguments()
+"""The arguments of a request of which only the envelope has been decoded."""
+
 
 class TaskRequest(msgspec.Struct, frozen=True):
     """A decoded payload: the task to run, its validated arguments and the per-job options. Internal."""
@@ -154,6 +157,7 @@ class TaskRegistry(Generic[Task_co]):
         payload: bytes | None,
         check: ArgumentsCheck | None = None,
         opened: OpenedPayload | None = None,
+        skips_arguments: Callable[[TaskDefinition, Envelope], bool] | None = None,
     ) -> TaskRequest:
         """Decode and validate a payload, upgrading it if it has an older version.
 
@@ -161,6 +165,7 @@ class TaskRegistry(Generic[Task_co]):
             payload: The job's payload.
             check: See `ArgumentsCheck`.
             opened: The payload's envelope, if the caller has already decoded it.
+            skips_arguments: Returns whether to leave the arguments `UNDECODED`.
 
         Raises:
             DecodeError: The payload is invalid. Retrying cannot help.
@@ -173,6 +178,8 @@ class TaskRegistry(Generic[Task_co]):
         codec = definition.schema.codec if encoding == definition.encoding else definition.schema.arguments(encoding)
         timeout_ms = None if envelope.timeout_ms == NO_TIMEOUT_MS else envelope.timeout_ms or definition.timeout_ms
         max_attempts = envelope.max_attempts or definition.policy.max_attempts
+        if skips_arguments is not None and skips_arguments(definition, envelope):
+            return TaskRequest(definition, envelope, codec, UNDECODED, timeout_ms, max_attempts)
         arguments = envelope.arguments(encoding)
         # Application code can run in the constructor of a class, in a registered codec or in an upgrade.
         if check is not None and (codec.has_classes or self.types.by_name or envelope.v != definition.version):

@@ -106,6 +106,8 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag
     token: int
     claim_id: str = ""
     payload: bytes | None
+    is_forwarded: bool = False
+    """Whether the worker has not decoded the arguments, and has yet to find out if they are invalid."""
     checkpoint: bytes | None
     earlier: EarlierAttempts
     tick: Tick | None = None

@@ -12,6 +12,7 @@ from contextvars import copy_context
 from msgspec.structs import replace
 
 from echomq._utils.remote_errors import capture_exception
+from echomq.engine.tasks.registry import UNDECODED
 from echomq.engine.worker.attempt.outcome import EndAttempt, ReleaseAction, RetryDefaults
 from echomq.engine.worker.attempt.state import Event, StopReason
 from echomq.engine.worker.execution.features import ProcessEvents, WorkerResources
@@ -247,6 +248,7 @@ class ProcessAttempt:
             token=int(job.token),
             claim_id=job.token.claim_id,
             payload=job.payload,
+            is_forwarded=job.request is not None and job.request.arguments is UNDECODED,
             checkpoint=job.checkpoint_data,
             earlier=job.earlier,
             tick=job.tick,
@@ -273,6 +275,7 @@ class ProcessAttempt:
 
 def _to_exception(job: ActiveJob, result: RunResult) -> EndAttempt:
     assert result.failure is not None
-    if type(result.failure) is ReleaseAction and result.error is None and job.stopped_by in (None, Event.TIME_OUT):
+    is_release = type(result.failure) is ReleaseAction and not result.failure.unread
+    if is_release and result.error is None and job.stopped_by in (None, Event.TIME_OUT):
         job.observe_shutdown()  # Nothing else explains the release.
     return EndAttempt(result.failure, result.error)

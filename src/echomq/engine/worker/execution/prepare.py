@@ -12,6 +12,9 @@ An *attachment* is the state that a feature, such as a workflow or a limit, adds
 or refuse the start. *Callbacks* are application code that runs during decoding, such as a validator. A job with
 callbacks is decoded in a thread, so that it cannot block the event loop.
 
+On a job's first claim, large arguments are *forwarded* to a task process undecoded. If that process cannot decode them,
+the job is released as unstarted, and its next claim decodes and rejects it here.
+
 A *suspect* is a job that may have crashed a worker, and has to run alone (`isolation.py`). See "What a crash costs" in
 docs/concepts/leases.md.
 """
@@ -65,6 +68,7 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing.triggers import Cron
 from echomq.serialization.encryption import check_decrypted
 from echomq.serialization.envelope import (
+    Envelope,
     OpenedPayload,
     decrypt_payload,
     find_undecrypted,
@@ -82,6 +86,8 @@ _PROCESS: Final = TaskKind.PROCESS
 _RETRY_DELAY_S: Final = 0.2
 _CORRUPTION_LOGS: Final = defaultdict[str, LogThrottle](partial(LogThrottle, initial=10, maximum=600))
 """Limits each queue's messages about jobs that wait for a corrupt key's repair. The intervals are in seconds."""
+_MIN_FORWARDED_BYTES: Final = 4096
+"""Smaller arguments are cheap to decode, which rejects an invalid job without a second claim."""
 _SLOW_DECODE_S: Final = 0.1
 _MAX_ORDER_WAIT_S: Final = 1.0
 """How long a decoded job waits for an earlier job of its task to be decoded. That job's validator may hang."""
@@ -141,7 +147,8 @@ class JobPreparer:
             self._features.attach_workflow_node(job, link)
         if job.token != 1 or job.job_id in self._queue.lost_handlers or (job.attachments and _delays_start(job)):
             return None
-        invoker = self._decode_on_loop(job, None, opened)
+        may_forward = opened is not None and len(opened[0].args) >= _MIN_FORWARDED_BYTES and not job.attachments
+        invoker = self._decode_on_loop(job, None, opened, may_forward=may_forward)
         if job.request is None:
             return invoker
         if (task := job.request.definition).is_exclusive or task.kind is _PROCESS:  # Saves a call for other jobs.
@@ -344,8 +351,25 @@ class JobPreparer:
         if self._resolver.callbacks[task].in_arguments(version, data):
             raise _NeedsThreadError(task, timeout_ms)
 
+    def _can_forward(self, task: TaskDefinition, envelope: Envelope) -> bool:
+        """Return whether a task process will run the job, and this process has no use for its arguments."""
+        has_secrets = task.secret_paths or envelope.secrets
+        if has_secrets or task.limit or task.unique or task.batch or self._fetch.ruled_tasks:
+            return False
+        # These jobs need a request first, usually to report their start. An invalid job must not count as started.
+        may_expire = envelope.expires_at is not None or envelope.expires_in_ms is not None
+        limits = envelope.max_attempts, task.policy.max_attempts, self._options.max_attempts, self._options.max_crashes
+        if may_expire or envelope.scheduled or 1 in limits:
+            return False
+        return envelope.v <= task.version and self.uses_task_process(task)
+
     def _decode_on_loop(
-        self, job: ActiveJob, info: AttemptInfo | None, opened: OpenedPayload | None = None
+        self,
+        job: ActiveJob,
+        info: AttemptInfo | None,
+        opened: OpenedPayload | None = None,
+        *,
+        may_forward: bool = False,
     ) -> Invoker | None:
         """Decode the payload, or return None if that would run the application's code."""
         if job.has_callbacks:
@@ -355,8 +379,8 @@ class JobPreparer:
         try:
             if job.ciphertext is not None:
                 self._check_authentic(job)
-            check = self._require_thread_for_callbacks
-            job.set_request(job.request or self._resolver.decode(job.payload, check, opened))
+            check, can_forward = self._require_thread_for_callbacks, self._can_forward if may_forward else None
+            job.set_request(job.request or self._resolver.decode(job.payload, check, opened, can_forward))
             return self._finish_decoding(job, info)
         except _NeedsThreadError as needs_thread:
             job.task_name, job.timeout_ms = needs_thread.args

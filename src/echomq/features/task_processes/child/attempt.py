@@ -93,6 +93,8 @@ def _describe_failure(
     error: BaseException, request: RunRequest, loaded: LoadedTask, defaults: RetryDefaults
 ) -> RunResult:
     job = CURRENT_JOB.get()
+    if request.is_forwarded and job is not None and job.request is None:  # The next claim rejects the arguments.
+        return RunResult(request.run_id, failure=ReleaseAction(unread=True))
     # The task ended because the worker stopped it, and not for a timeout, so this is not a failure of the task.
     if job is not None and job.stop_event not in (None, Event.TIME_OUT) and job.has_obeyed_stop(error):
         return RunResult(request.run_id, failure=ReleaseAction())
