@@ -47,8 +47,9 @@ def differing_keys(one: RawConnection, other: RawConnection) -> list[bytes]:
         *cast("list[bytes]", one.execute("KEYS", "*")),
         *cast("list[bytes]", other.execute("KEYS", "*")),
     }
-    values = [[connection.execute("DEBUG", "DIGEST-VALUE", key) for key in keys] for connection in (one, other)]
+    # The TTLs come first. A key that expires between the two digests would otherwise count as having no TTL.
     persistent = [one.execute("PTTL", key) in (-1, -2) and other.execute("PTTL", key) in (-1, -2) for key in keys]
+    values = [[connection.execute("DEBUG", "DIGEST-VALUE", key) for key in keys] for connection in (one, other)]
     return [
         key
         for key, one, other, is_persistent in zip(keys, *values, persistent, strict=True)
