@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from enum import EnumType
 from functools import lru_cache, partial
-from types import NoneType, UnionType
+from types import FunctionType, MethodType, NoneType, UnionType
 from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -156,10 +156,21 @@ def return_hint(function: Callable[..., object]) -> ResultOf:
         function = function.func
     if isinstance(function, type):
         return ResultOf(function)
+    plain = function.__func__ if type(function) is MethodType else function
     try:
+        # The cache would keep the variables of a nested function alive.
+        if type(plain) is FunctionType and "<locals>" not in plain.__qualname__:
+            with suppress(UnresolvedHintError):
+                return _cached_return_hint(plain)
         return ResultOf(resolve_hints(function, ["return"], {}).get("return", Any))
     except (UnresolvedHintError, UnsupportedHintError):
         return ResultOf(Any)
+
+
+@lru_cache(maxsize=1024)
+def _cached_return_hint(function: Callable[..., object]) -> ResultOf:
+    """Raise for an undefined name, which may be defined by the next call."""
+    return ResultOf(resolve_hints(function, ["return"]).get("return", Any))
 
 
 @lru_cache(maxsize=1024)
