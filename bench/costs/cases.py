@@ -61,7 +61,7 @@ class Case:
         return re.sub(r"\W+", "_", self.name)
 
 
-EMPTY = Case("empty job", "empty", "empty", peers=PEERS)
+EMPTY = Case("empty job", "empty", "empty", peers=PEERS, min_count=500)
 
 
 def _feature(name: str, work: str, target: float = 2.5, **fields: Any) -> Case:
@@ -165,14 +165,14 @@ def _inside_jobs() -> Iterator[Case]:
 
 def _workflows() -> Iterator[Case]:
     for work, size in (("chain", 3), ("chain", 50), ("chord", 3), ("chord", 200)):
-        yield Case(f"{work} of {size} jobs", f"in_{work}", work, size=size, peers=PEERS, min_count=2)
+        yield Case(f"{work} of {size} jobs", f"in_{work}", work, size=size, peers=PEERS, min_count=300 // size)
 
 
 def _operations() -> Iterator[Case]:
     """Each is measured on 100 small jobs, and compared with that on large jobs and on many."""
     views = (
         ("handle.status()", "status", {}),
-        ("inspector.jobs()", "search", {"query": "default pending"}),
+        ("inspector.jobs()", "search", {"query": "queue:default state:pending"}),
         ("search by tag", "search", {"query": "tag:order:7"}),
         ("CLI: job list", "command", {"line": "job list default pending"}),
         ("CLI: job list of dead jobs", "command", {"line": "job list failing dead"}),

@@ -70,13 +70,12 @@ def with_priority(case: Case) -> Work:
 
 def hooked(case: Case) -> Work:
     @signals.before_task_publish.connect(weak=False)
-    def add_header(headers: dict[str, str], **_: object) -> None:
-        headers["request_id"] = "7"
+    def add_header(body: Any, headers: dict[str, str], **_: object) -> None:
+        headers["number"] = str(*body[0])
 
     @signals.task_postrun.connect(weak=False)
-    def check_header(task: Any, args: list[int], **_: object) -> None:
-        assert task.request.request_id == "7"
-        done(*args)
+    def read_header(task: Any, **_: object) -> None:
+        done(int(task.request.number))
 
     return each(_task(case, shared.do_nothing).delay)
 

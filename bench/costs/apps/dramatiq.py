@@ -95,11 +95,10 @@ def with_timeout(case: Case) -> Work:
 def hooked(case: Case) -> Work:
     class Hooks(dramatiq.Middleware):
         def before_enqueue(self, _broker: object, message: Any, _delay: object) -> None:
-            message.options["request-id"] = "7"
+            message.options["number"] = str(*message.args)
 
         def after_process_message(self, _broker: object, message: Any, **_: object) -> None:
-            assert message.options["request-id"] == "7"
-            done(*message.args)
+            done(int(message.options["number"]))
 
     broker.add_middleware(Hooks())
     return each(_actor(case, shared.do_nothing).send)

@@ -30,9 +30,9 @@ def steady(case: Case) -> Work:
 
 
 def idle(case: Case, tasks: int = 1, schedules: int = 0) -> Work:
-    task, *_ = [_task(case, lambda: None, str(number)) for number in range(tasks)]
+    task, *_ = [_task(case, done, str(number)) for number in range(tasks)]
     for number in range(schedules):
-        app.cron(f"{number % 60} 3 29 2 *", name=f"schedule-{number}")(task)
+        app.cron(f"{number % 60} 3 29 2 *", name=f"schedule-{number}", args=(0,))(task)
     return Work(time.sleep)
 
 
@@ -105,14 +105,13 @@ def with_priority(case: Case) -> Work:
 def hooked(case: Case) -> Work:
     class Hooks(Middleware):
         def on_enqueue(self, request: EnqueueRequest) -> None:
-            request.headers["request-id"] = "7"
+            request.headers["number"] = str(*request.arguments.values())
 
-        def on_success(self, ctx: Context, result: int) -> None:
-            assert ctx.headers["request-id"] == "7"
-            done(result)
+        def on_success(self, ctx: Context, _: object) -> None:
+            done(int(ctx.headers["number"]))
 
     app.add_middleware(Hooks())
-    return each(_task(case, lambda number: number).enqueue)
+    return each(_task(case, shared.do_nothing).enqueue)
 
 
 def traced(case: Case) -> Work:

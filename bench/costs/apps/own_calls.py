@@ -79,7 +79,7 @@ def _store_jobs(value: Value, count: int) -> list[Any]:
     for number in range(DEAD_JOBS):
         import_rows.options(queue="failing").enqueue(-number, value.content)
     with Worker(app, queues=["failing"]):
-        while app.inspector().count("failing dead") < DEAD_JOBS:
+        while app.inspector().count("queue:failing state:dead") < DEAD_JOBS:
             time.sleep(0.05)
     return list(import_rows.enqueue_many([(number, value.content) for number in range(count)]))
 
@@ -130,11 +130,11 @@ def _on_new_jobs(case: Case, call: Callable[[str, int], object]) -> Work:
 
 
 def scan(case: Case) -> Work:
-    return _on_new_jobs(case, lambda queue, _: app.inspector().count(f"{queue} pending number=0") == 1)
+    return _on_new_jobs(case, lambda queue, _: app.inspector().count(f"queue:{queue} state:pending number=0") == 1)
 
 
 def bulk_cancel(case: Case) -> Work:
-    return _on_new_jobs(case, lambda queue, count: app.bulk().cancel(f"{queue} pending").changed == count)
+    return _on_new_jobs(case, lambda queue, count: app.bulk().cancel(f"queue:{queue} state:pending").changed == count)
 
 
 def add_schedule(_: Case) -> Work:
