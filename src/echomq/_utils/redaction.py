@@ -237,6 +237,7 @@ class _SecretSearch:
     def __init__(self, by_length: dict[int, set[str]], *, is_too_large: bool) -> None:
         self._by_length = by_length
         self._is_too_large = is_too_large
+        self._min_length = min(by_length, default=1)
         self._budget = _MAX_COMPARISONS
 
     def hide(self, value: Any, depth: int) -> Any:
@@ -244,7 +245,7 @@ class _SecretSearch:
             return self._hide_text(value)
         if depth >= _MAX_DEPTH:
             return REDACTED
-        if isinstance(value, Mapping):
+        if isinstance(value, (dict, Mapping)):
             return {self.hide(key, depth + 1): self.hide(item, depth + 1) for key, item in value.items()}
         for cls in _COLLECTIONS:
             if isinstance(value, cls):
@@ -256,6 +257,8 @@ class _SecretSearch:
         self._budget -= (len(text) + _COMPARISONS_PER_TEXT) * len(self._by_length)
         if text and (self._is_too_large or self._budget < 0):
             return NOT_SEARCHED
+        if len(text) < self._min_length:
+            return text
         return REDACTED.join(map(self._hide_part, text.split(REDACTED)))
 
     def _hide_part(self, text: str) -> str:
@@ -268,6 +271,8 @@ class _SecretSearch:
                     length > _MAX_WORD_LENGTH or _is_whole_word(text, start, start + length)
                 ):
                     is_hidden[start : start + length] = b"\1" * length
+        if 1 not in is_hidden:
+            return text
         # Keep each run of unmarked characters, and replace each run of marked characters with one `REDACTED`.
         runs = re.finditer(rb"(\0+)|\x01+", is_hidden)
         return "".join(text[run.start() : run.end()] if run[1] else REDACTED for run in runs)
