@@ -108,27 +108,27 @@ def _split_error(error: Any) -> Iterable[object] | None:
 
 def _contains_callbacks(value: object, split: Callable[[Any], Iterable[object] | None]) -> bool:
     """Search nested data. `split` returns the parts of an object that is not built in, or None if it has a callback."""
-    pending: list[Any] = [value]
-    parts: Iterable[object] | None
-    for remaining in reversed(range(_MAX_PARTS)):
-        cls = type(part := pending.pop())
-        try:
-            if cls in BUILT_IN_CLASSES:
-                if cls is dict:
-                    parts = (*part, *part.values())
+    level: list[Any] = [value]
+    remaining = _MAX_PARTS
+    try:
+        while (remaining := remaining - len(level)) >= 0:
+            parts: list[object] = []
+            for item in level:
+                if (cls := type(item)) is dict:
+                    parts += item
+                    parts += item.values()
                 elif cls in _COLLECTIONS:
-                    parts = part
-                else:
-                    parts = ()
-            elif (parts := split(part)) is None:
-                return True
-            if not SCALAR_TYPES.issuperset(map(type, parts)):
-                pending += [each for each in parts if type(each) not in SCALAR_TYPES]
-        except BaseException:  # Only the application's code can have raised.
-            return True
-        if not pending or len(pending) > remaining:
-            break
-    return bool(pending)
+                    parts += item
+                elif cls not in BUILT_IN_CLASSES:
+                    if (fields := split(item)) is None:
+                        return True
+                    parts += fields
+            if SCALAR_TYPES.issuperset(map(type, parts)):
+                return False
+            level = [part for part in parts if type(part) not in SCALAR_TYPES]
+    except BaseException:  # Only the application's code can have raised.
+        return True
+    return True
 
 
 def _hint_has_callbacks(hint: object, types: TypeRegistry, names: tuple[str, ...]) -> bool:
