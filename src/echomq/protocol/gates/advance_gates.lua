@@ -60,8 +60,11 @@ for pos = more_args_at, #ARGV, more_args_width do
   end
 end
 local now, gates, may_move_jobs = now_ms(), {}, false
+local rules = {} -- The gates `mail:<key>` share the rule `mail:`, so it is read once. A missing rule is empty.
 for i, name in ipairs(names) do
-  gates[i] = load_gate(base_key, name, now)
+  local rule_name = string.match(name, '^[^:]*:?')
+  rules[rule_name] = rules[rule_name] or read_key('HGET', base_key .. 'gate_rules', rule_name) or ''
+  gates[i] = load_gate(base_key, name, now, rules[rule_name])
   may_move_jobs = may_move_jobs or gates[i].has_waiting or gates[i].reserved > 0
 end
 -- Check the keys before the first write. If no job is blocked or has a slot reserved, the job sets are not written.

@@ -217,7 +217,8 @@ local function open_gates(base, gates, ended, now)
   -- Return when sweep_gates should check the gate in case no worker advances it, or nil if it has no jobs. The
   -- result is a score in `gates`: a time, or an idle_score, which sorts after all times.
   local function next_check_score(gate, score_if_idle)
-    if call('EXISTS', gate.holders, gate.waiting, gate.line) == 0 then
+    local has_jobs = gate.head or next(gate.expiries) or call('EXISTS', gate.holders, gate.waiting, gate.line) > 0
+    if not has_jobs then
       return nil
     elseif gate.is_key_paused and gate.has_waiting then
       return math.min(gate.pause.ends_at, now + PAUSED_CHECK_MS)
@@ -251,9 +252,13 @@ local function open_gates(base, gates, ended, now)
   end
 
   local score_if_idle = idle_score(math.max(now, rules_changed_at))
+  local names, next_checks = {}, {}
+  for i, gate in ipairs(gates) do
+    names[i] = gate.name
+  end
+  call_in_chunks('ZREM', gates_key, names) -- It is allowed at maxmemory, and so is every write after the first.
   for _, gate in ipairs(gates) do
     local name = gate.name
-    call('ZREM', gates_key, name) -- It is allowed at maxmemory, and so is every write after the first.
     gate.has_standbys = gate.has_waiting
       and not (gate.has_no_rule or gate.is_ordered)
       and check_standbys(base, gate, now)
@@ -277,16 +282,19 @@ local function open_gates(base, gates, ended, now)
     end
     call_in_chunks('ZREM', gate.holders, gate.stale)
     call_in_chunks('ZREM', gate.line, gate.finished)
-    remove_waiting(base, name, unpack(gate.finished))
+    if gate.has_waiting then
+      remove_waiting(base, name, unpack(gate.finished))
+    end
     local time = open(gate) and 0 or next_check_score(gate, score_if_idle)
-    if not (time and gate.has_waiting) then
+    if not gate.is_quiet and not (time and gate.has_waiting) then
       call('DEL', gate.share, gate.standby)
     end
     if time then
-      call('ZADD', gates_key, format_int(time), name)
+      next_checks[#next_checks + 1], next_checks[#next_checks + 2] = format_int(time), name
     end
     has_more = has_more or time == 0
   end
+  call_in_chunks('ZADD', gates_key, next_checks)
   flush_lanes(base)
   local due_in_ms = due_at < math.huge and due_at - now or -1
   local has_gates = call('EXISTS', gates_key)

@@ -18,9 +18,11 @@ local function join_line(base, gate, id, is_last)
   local job = read_fields(job_key, 'attempts', 'parent')
   local score = minted_at(id)
   if is_last then
-    local last, last_score = unpack(try_read('ZRANGE', line_key, -1, -1, 'WITHSCORES') or {})
-    -- Equal scores sort by id, so add 1 only if this id would sort before the last one.
-    score = last and math.max(score, last_score + (byte_less(last, id) and 0 or 1)) or score
+    local last, last_score = unpack(try_read('ZRANGE', line_key, '-1', '-1', 'WITHSCORES') or {})
+    if last and tonumber(last_score) >= score then
+      -- Equal scores sort by id, so add 1 only if this id would sort before the last one.
+      score = last_score + (byte_less(last, id) and 0 or 1)
+    end
   else
     score = tonumber(try_read('ZSCORE', line_key, id) or score)
   end
@@ -37,7 +39,7 @@ local function join_line(base, gate, id, is_last)
   end
   redis.pcall('ZADD', line_key, format_int(score), id)
   if job.attempts then
-    redis.call('HSET', job_key, 'ordered', 1)
+    redis.call('HSET', job_key, 'ordered', '1')
   end
   -- Register the gate, so that `sweep_gates` checks it from time to time.
   if not try_read('ZSCORE', base .. 'gates', gate) then

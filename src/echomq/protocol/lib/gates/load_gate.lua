@@ -10,6 +10,7 @@
 --   share      the key that says which lane (group of jobs) has the next turn; see add_waiting
 --   standby    the key of the jobs that were unblocked without a reservation; see begin_standby
 --   concurrency, throttle, quotas, is_task_paused, is_ordered   the gate's rule, unless `has_no_rule` is true
+--   is_quiet   true if none of `waiting`, `share` and `standby` exists, and no gate is paused
 --   pause      the gate's own pause, which may have ended; see read_gate_pause
 --   is_key_paused   whether that pause is in force
 --   probe      the id of the running job that tries first after that pause
@@ -23,8 +24,6 @@
 -- A holder is only valid while its job is active or its reservation lasts. A script that ends a job therefore need not
 -- free the job's slot, and a crash cannot leak a slot.
 --@use split_rule
---@use load_throttle
---@use load_quotas
 --@use parse_counter
 --@use read_fields
 --@use read_gate_pause
@@ -33,6 +32,7 @@
 --@use read_key
 local RESERVATION_MS = 5000
 local MAX_HEAD_SEARCH = 100
+local HEAD_PAGE_SIZE = 4 -- The head is usually the first or second job. This has to divide MAX_HEAD_SEARCH.
 
 local function is_blocked(base, id)
   return is_blocked_score(read_key('ZSCORE', base .. 'schedule', id))
@@ -40,12 +40,18 @@ end
 
 local function find_head(base, line_key, keeps_dead)
   local finished = {}
-  for _, id in ipairs(read_key('ZRANGE', line_key, 0, MAX_HEAD_SEARCH - 1)) do
-    local attempts, state = unpack(redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'state'))
-    if attempts and (keeps_dead or state ~= 'dead') then
-      return id, finished
+  while #finished < MAX_HEAD_SEARCH do
+    local page = read_key('ZRANGE', line_key, #finished, #finished + HEAD_PAGE_SIZE - 1)
+    for _, id in ipairs(page) do
+      local attempts, state = unpack(redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'state'))
+      if attempts and (keeps_dead or state ~= 'dead') then
+        return id, finished
+      end
+      finished[#finished + 1] = id
     end
-    finished[#finished + 1] = id
+    if #page < HEAD_PAGE_SIZE then
+      break
+    end
   end
   return nil, finished
 end
@@ -87,44 +93,28 @@ local function is_overtaken_and_unclaimed(base, id, now)
   return job.overtaken and job.state ~= 'dead' and read_wait(job) == 'unblocked' and not is_lane_paused
 end
 
-local function load_gate(base, name, now, rule)
-  -- All gates `mail:<key>` share the rule `mail:`. The gate of a limit that an operator has put on a task is named
-  -- after the task, and so is its rule.
-  rule = rule or read_key('HGET', base .. 'gate_rules', string.match(name, '^[^:]*:?'))
-  local concurrency, rates, mode = split_rule(rule)
-  local rate, quotas = string.match(rates or '', '^([^,]*)(.*)$')
-  local gate = {
-    name = name,
-    holders = base .. 'gate:holders:' .. name,
-    waiting = base .. 'gate:waiting:' .. name,
-    line = base .. 'gate:line:' .. name,
-    has_no_rule = not mode,
-    concurrency = tonumber(concurrency or ''),
-    throttle = load_throttle(base .. 'gate:bucket:' .. name, rate, nil, now, true),
-    is_task_paused = mode == 'paused',
-    is_ordered = mode == 'block' or mode == 'skip', -- A dead job either blocks the line or is skipped.
-    running = 0,
-    reserved = 0,
-    expiries = {},
-    unclaimed = {},
-    stale = {},
-    quotas = quotas ~= '' and load_quotas(base, name, quotas, now) or nil,
-    share = base .. 'gate:share:' .. name,
-    standby = base .. 'gate:standby:' .. name,
-  }
-  local throttle = gate.throttle
+local function load_bucket(base, name, rate, now)
+  --@use load_throttle
+  local throttle = load_throttle(base .. 'gate:bucket:' .. name, rate, nil, now, true)
   if throttle and throttle.left == 0 then -- A gate's bucket is only overdrawn if the server's clock has gone back.
     -- Forgive the excess, so that the next start is at most one normal interval away.
     local excess_ms = throttle.opens_at() - now - math.ceil(throttle.period / throttle.count)
     throttle.add_debt(-math.max(excess_ms, 0) * throttle.count)
   end
-  gate.has_waiting = read_key('ZCARD', gate.waiting) > 0
-  gate.head, gate.finished = find_head(base, gate.line, mode ~= 'skip')
-  local entries, ids = read_key('ZRANGE', gate.holders, 0, 1999, 'WITHSCORES'), {}
+  return throttle
+end
+
+-- Sort the members of `holders` into running jobs, reservations and stale entries.
+local function count_holders(base, gate, now)
+  local entries = read_key('ZRANGE', gate.holders, '0', '1999', 'WITHSCORES')
+  if #entries == 0 then
+    return
+  end
+  local ids = {}
   for i = 1, #entries / 2 do
     ids[i] = entries[2 * i - 1]
   end
-  for i, is_active in ipairs(#ids > 0 and read_key('ZMSCORE', base .. 'active', unpack(ids)) or {}) do
+  for i, is_active in ipairs(read_key('ZMSCORE', base .. 'active', unpack(ids))) do
     local id, expiry = ids[i], tonumber(entries[2 * i])
     -- A job can have a second gate, for an operator's limit. While the job is blocked there, its reservation here stays
     -- valid past its end.
@@ -140,7 +130,50 @@ local function load_gate(base, name, now, rule)
       gate.stale[#gate.stale + 1] = id
     end
   end
-  gate.pause = read_gate_pause(base, name)
+end
+
+local function load_gate(base, name, now, rule)
+  -- All gates `mail:<key>` share the rule `mail:`. The gate of a limit that an operator has put on a task is named
+  -- after the task, and so is its rule.
+  rule = rule or read_key('HGET', base .. 'gate_rules', string.match(name, '^[^:]*:?'))
+  local concurrency, rates, mode = split_rule(rule)
+  local rate, quotas = string.match(rates or '', '^([^,]*)(.*)$')
+  local gate = {
+    name = name,
+    holders = base .. 'gate:holders:' .. name,
+    waiting = base .. 'gate:waiting:' .. name,
+    line = base .. 'gate:line:' .. name,
+    has_no_rule = not mode,
+    concurrency = tonumber(concurrency or ''),
+    is_task_paused = mode == 'paused',
+    is_ordered = mode == 'block' or mode == 'skip', -- A dead job either blocks the line or is skipped.
+    running = 0,
+    reserved = 0,
+    expiries = {},
+    unclaimed = {},
+    stale = {},
+    finished = {},
+    share = base .. 'gate:share:' .. name,
+    standby = base .. 'gate:standby:' .. name,
+  }
+  if rate ~= '' then
+    gate.throttle = load_bucket(base, name, rate, now)
+  end
+  if quotas ~= '' then
+    --@use load_quotas
+    gate.quotas = load_quotas(base, name, quotas, now)
+  end
+  -- Most gates have none of these keys, which one command can tell. The line of a gate that is not ordered is left from
+  -- an earlier rule.
+  local rare_keys =
+    { gate.waiting, gate.share, gate.standby, base .. 'gate_pauses', not gate.is_ordered and gate.line or nil }
+  gate.is_quiet = redis.call('EXISTS', unpack(rare_keys)) == 0
+  gate.has_waiting = not gate.is_quiet and read_key('ZCARD', gate.waiting) > 0
+  if gate.is_ordered or not gate.is_quiet then
+    gate.head, gate.finished = find_head(base, gate.line, mode ~= 'skip')
+  end
+  count_holders(base, gate, now)
+  gate.pause = not gate.is_quiet and read_gate_pause(base, name) or nil
   if gate.pause then
     local probe = string.match(gate.pause.probe, '^%S*')
     gate.is_key_paused, gate.probe = gate.pause.ends_at > now, gate.expiries[probe] == 0 and probe or nil
