@@ -25,7 +25,7 @@
 -- If the job was cancelled after `admit` and has no durable steps to clean up, it is due at once instead, so that the
 -- next claim ends it.
 --
--- If the queue or lane has a rate limit, up to 100 new jobs that the gate would refuse next are blocked as well.
+-- Up to 20 new jobs that the gate would refuse next are blocked as well, or 100 if the queue or lane has a rate limit.
 --@use load_attempt_to_block
 --@use end_lease
 --@use parse_counter
@@ -63,7 +63,7 @@ local wakes_worker = is_due or has_rate
 if wakes_worker then
   load_wake_length(base_key) -- type check
 end
-if has_rate and not lane then
+if not lane then
   read_key('ZCARD', base_key .. 'pending') -- type check
 end
 
@@ -92,9 +92,9 @@ else
   local is_ordered = mode == 'block' or mode == 'skip'
   end_standby(base_key, gate, id)
   block_job(base_key, gate, id, job, is_ordered)
-  if has_rate and rates and not string.find(rates, ',c') then -- Only a worker can tell a cost quota what a job costs.
+  if rates and not string.find(rates, ',c') then -- Only a worker can tell a cost quota what a job costs.
     --@use block_followers
-    block_followers(base_key, gate, lane, is_ordered)
+    block_followers(base_key, gate, lane, is_ordered, has_rate)
   end
 end
 -- The score 0 makes the next sweep check the gate, in case the worker dies before its `advance_gates`.
