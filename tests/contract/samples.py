@@ -640,6 +640,13 @@ SAMPLES: Final = (
         lambda c: (_child(c).fields(c.keys.meta, rate=_HOURLY.encode()), reserve_start(c.keys, J1, _ONE, held_ms=HOUR)),
     ),
     Sample("admit", lambda c: (_gated(c), gates.admit(c.keys, J3, _ONE, declared=("t:other", _ORDERED), task="u"))),
+    Sample(
+        "admit_many",
+        lambda c: (
+            _gated(c),
+            gates.admit_many(c.keys, [gates.admit(c.keys, J3, _ONE, declared=("t:other", _ORDERED), task="u")]),
+        ),
+    ),
     Sample("block", lambda c: (_gated(c), gates.block(c.keys, J3, _ONE, "t:k"))),
     Sample("advance_gates", lambda c: (_gated(c), gates.advance_gates(c.keys, [("t:k", EndedAttempt(J1, "red", 50))]))),
     Sample("block behind other lanes", lambda c: (_lanes_at_gate(c), gates.block(c.keys, J3, _ONE, "u"))),

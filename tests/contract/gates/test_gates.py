@@ -5,13 +5,14 @@ from typing import Literal
 
 import pytest
 
+from echomq.errors import ServerError
 from echomq.protocol import Claimed, Duplicate, NewJob, Stale, Taken, UniqueKey, UniqueRule
 from echomq.protocol.ack.calls import bury, complete, release, retry
 from echomq.protocol.ack.records import Delayed
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import take
 from echomq.protocol.enqueue.calls import enqueue_job, enqueue_unique
-from echomq.protocol.gates.calls import admit, advance_gates, block, get_blocker, set_task_rule, sweep_gates
+from echomq.protocol.gates.calls import admit, admit_many, advance_gates, block, get_blocker, set_task_rule, sweep_gates
 from echomq.protocol.gates.records import Admitted, Blocker, EndedAttempt, LimiterMode, LimiterRule, Quota, Refused
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule
@@ -27,7 +28,7 @@ from echomq.protocol.records import Token
 from echomq.protocol.states import StoredState
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, RED
-from tests.support.state import HOUR
+from tests.support.state import HOUR, Entry
 
 GATE = "ship:key"
 NEW_GATE = "ship:new"
@@ -57,10 +58,13 @@ class Consumer:
         self.tokens |= {job.job_id: job.token for job in taken.jobs}
         return taken.jobs
 
-    def ask(self, job_id: JobId) -> Admitted | Refused | Stale:
+    def request(self, job_id: JobId) -> Call[Admitted | Refused | Stale]:
         declared = None if self.rule is None else (self.gate, self.rule)
         cost = self.costs.get(job_id, 0)
-        return self.run(admit(self.keys, job_id, self.tokens[job_id], declared=declared, task=self.task, cost=cost))
+        return admit(self.keys, job_id, self.tokens[job_id], declared=declared, task=self.task, cost=cost)
+
+    def ask(self, job_id: JobId) -> Admitted | Refused | Stale:
+        return self.run(self.request(job_id))
 
     def start(self) -> list[JobId]:
         """Claim jobs until none is ready, and return those that were admitted."""
@@ -100,6 +104,54 @@ def test_jobs_beyond_the_limit_are_blocked_and_run_by_age(case: Case) -> None:
     assert worker.run(get_blocker(case.keys, J4)) == Blocker(GATE, concurrency=2)
     assert [worker.finish(job_id) for job_id in (J2, J1, J3, J4)] == [[J3], [J4], [], []]
     assert [key for key in case.body.dump() if b":gate" in key] == [case.keys.gate_rules]
+
+
+@pytest.mark.parametrize(
+    "rule", [LimiterRule(2), LimiterRule(rate=RateLimit(1, HOUR, 2)), LimiterRule(quotas=(Quota(2, HOUR),))], ids=str
+)
+def test_jobs_that_ask_together_see_what_the_earlier_ones_took(case: Case, rule: LimiterRule) -> None:
+    worker = Consumer(case, rule)
+    worker.enqueue(J1, J2, J3, J4, J5)
+    worker.claim()
+    worker.run(release(case.keys, J2, worker.tokens[J2]))
+    requests = [worker.request(job_id) for job_id in (J1, J2, J3, J4)]
+    worker.gate = NEW_GATE
+    admitted = Admitted(needs_advance=False)
+    verdicts = worker.run(admit_many(case.keys, [*requests, worker.request(J5)]))
+    assert verdicts == [admitted, Stale(J2), admitted, Refused(GATE), admitted]
+
+
+@pytest.mark.parametrize("corrupt", ["row", "holders"])
+def test_jobs_that_ask_together_are_answered_up_to_a_corrupt_key(case: Case, corrupt: str) -> None:
+    worker, requests = Consumer(case, LimiterRule(5)), []
+    for job_id, worker.gate in (J1, GATE), (J2, NEW_GATE), (J3, GATE):
+        worker.enqueue(job_id)
+        worker.claim()
+        requests.append(worker.request(job_id))
+    case.body.load(
+        {case.keys.job(J2) if corrupt == "row" else case.keys.gate("holders", NEW_GATE): Entry("string", b"x")}
+    )
+    assert worker.run(admit_many(case.keys, requests)) == [Admitted(needs_advance=False)]
+    together = case.body.dump()
+    assert list(together[case.keys.gate("holders", GATE)].value) == [J1.encode()]
+    with pytest.raises(ServerError):
+        worker.run(admit_many(case.keys, requests[1:]))
+    assert case.body.dump() == together
+
+
+@pytest.mark.parametrize("lane", [None, RED])
+@pytest.mark.parametrize("rule", [LimiterRule(1), IN_ORDER], ids=str)
+def test_jobs_behind_a_blocked_one_are_blocked_without_a_claim(case: Case, rule: LimiterRule, lane: str | None) -> None:
+    worker = Consumer(case, rule)
+    worker.enqueue(J1, J2, lane=lane)
+    worker.claim()
+    for job_id, worker.gate in (J3, GATE), (J4, NEW_GATE), (J5, GATE):
+        worker.enqueue(job_id, lane=lane)
+    assert [worker.ask(J1), worker.ask(J2)] == [Admitted(needs_advance=False), Refused(GATE)]
+    worker.run(block(case.keys, J2, worker.tokens[J2], GATE))
+    assert [job.job_id for job in worker.claim()] == [J4]
+    assert [worker.finish(job_id) for job_id in (J1, J2, J3)] == [[J2], [J3], [J5]]
+    assert [worker.tokens[job_id] for job_id in (J2, J3, J5)] == [2, 1, 1]
 
 
 def test_repeated_calls_free_a_slot_once(case: Case) -> None:

@@ -9,7 +9,8 @@ worker dies first, another worker's periodic *sweep* does so a few seconds later
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -20,12 +21,20 @@ from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.options.limit import hash_limiter, limiter_name
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction
+from echomq.engine.worker.coalescing import CoalescedRequest
 from echomq.engine.worker.stats import FetchStatus
-from echomq.errors import InvalidArgumentsError
+from echomq.errors import InvalidArgumentsError, ServerError
 from echomq.features.limits.reports import rule_of
-from echomq.protocol import Stale
-from echomq.protocol.gates.calls import MAX_LIMITERS_PER_CALL, admit, advance_gates, sweep_gates
-from echomq.protocol.gates.records import Admitted, EndedAttempt, LimitersAdvanced, Refused
+from echomq.protocol.call import Call
+from echomq.protocol.gates.calls import (
+    MAX_ADMISSIONS_PER_CALL,
+    MAX_LIMITERS_PER_CALL,
+    admit,
+    admit_many,
+    advance_gates,
+    sweep_gates,
+)
+from echomq.protocol.gates.records import Admitted, AdmitVerdict, EndedAttempt, LimitersAdvanced
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, split_pair
 from echomq.protocol.records import Token
@@ -51,6 +60,28 @@ class JobLimiters(NamedTuple):
         return [name for limiter in self if limiter for name in split_pair(limiter)]
 
 
+class _Admissions(CoalescedRequest[Call[AdmitVerdict], AdmitVerdict | None]):
+    """Sends the calls of `admit` that are made together as one.
+
+    An error may concern a single job, such as a corrupt key of its limiter. The calls that an error leaves unanswered
+    get None, and have to be sent on their own.
+    """
+
+    def __init__(self, keys: QueueKeys, runner: AsyncCallRunner) -> None:
+        super().__init__()
+        self._keys = keys
+        self._runner = runner
+
+    async def _send(self, calls: Sequence[Call[AdmitVerdict]]) -> list[AdmitVerdict | None]:
+        verdicts: list[AdmitVerdict | None] = []
+        for start in range(0, len(calls), MAX_ADMISSIONS_PER_CALL):
+            batch = calls[start : start + MAX_ADMISSIONS_PER_CALL]
+            with suppress(ServerError):
+                verdicts += await self._runner.run(admit_many(self._keys, batch))
+            verdicts += [None] * (start + len(batch) - len(verdicts))
+        return verdicts
+
+
 class LimiterClient:
     """A worker's client for the limiters of one queue. A limiter enforces the limit of one task or key.
 
@@ -68,6 +99,7 @@ class LimiterClient:
         self._keys = keys
         self._runner = runner
         self._fetch = fetch
+        self._admissions = _Admissions(keys, runner)
         limited = [(task.definition, task.definition.limit) for task in registry]
         self._rules = {limit.name or task.name: rule_of(limit) for task, limit in limited if limit is not None}
         self._limited_names = {name for task, limit in limited if limit is not None for name in task.names}
@@ -99,30 +131,29 @@ class LimiterClient:
         names = self._limited_names | self._fetch.ruled_tasks
         return bool(names) and peek_task_name(payload) in names
 
-    def find_limiters(self, request: TaskRequest, lane: str | None) -> JobLimiters | None:
-        """Return the limiters of a job, or None if it has none."""
+    def find_limiters(self, request: TaskRequest, lane: str | None, own: str | None = None) -> JobLimiters | None:
+        """Return the limiters of a job, or None if it has none. `own` is its declared limiter, if that is known."""
         definition, ruled = request.definition, self._fetch.ruled_tasks
         if definition.limit is None and not ruled:
             return None
-        own = None
-        if definition.limit is not None:
+        if own is None and definition.limit is not None:
             try:
                 own = definition.limiter(request.codec, request.arguments, lane)
             except InvalidArgumentsError:
                 # A job that was enqueued before the limit was added may lack its key. Such jobs share one limiter.
                 own = limiter_name(definition.limit, definition.name, lane, b"")
             own = hash_limiter(definition.get_keyring(), own)
-        task = next((name for name in definition.names if name in ruled), None)
+        task = next((name for name in definition.names if name in ruled), None) if ruled else None
         return JobLimiters(own, task) if own or task else None
 
     async def admit(
         self, job_id: JobId, token: Token, definition: TaskDefinition, limiters: JobLimiters, cost: int
-    ) -> Admitted | Refused | Stale:
+    ) -> AdmitVerdict:
         """Ask whether a job may pass the limiters that `find_limiters` has returned."""
         declared = (limiters.declared, rule_of(definition.limit)) if limiters.declared and definition.limit else None
         self.has_limiters = True
         call = admit(self._keys, job_id, token, declared=declared, task=limiters.operator, cost=cost)
-        verdict = await self._runner.run(call)
+        verdict = await self._admissions.add(call) or await self._runner.run(call)
         if isinstance(verdict, Admitted) and verdict.needs_advance:
             self._mark_due(limiters.names, None)
         if isinstance(verdict, Admitted) and verdict.has_other_hash:
@@ -181,6 +212,10 @@ class LimiterClient:
         if verdict.more:
             self._due.update(((limiter, None), None) for limiter, _ in batch if limiter)
         return bool(self._due)
+
+    def close(self) -> None:
+        """Cancel the requests for admission that are still in flight."""
+        self._admissions.close()
 
     async def flush(self) -> None:
         """Advance all limiters that were marked."""

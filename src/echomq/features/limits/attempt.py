@@ -55,10 +55,12 @@ class LimitChecker:
         """Give a decoded job a `LimitedAttempt` if it needs one. Idempotent."""
         if (request := job.request) is None:
             return
+        if (attempt := job.find(LimitedAttempt)) is not None:  # An operator may have changed the rules.
+            own = None if attempt.limiters is None else attempt.limiters.declared
+            attempt.limiters = self.client.find_limiters(request, job.lane, own)
+            return
         limiters, is_unique = self.client.find_limiters(request, job.lane), request.definition.unique is not None
-        if (attempt := job.find(LimitedAttempt)) is not None:
-            attempt.limiters = limiters  # An operator may have changed the rules.
-        elif limiters is not None or (is_unique and (request.envelope.by_name or self._is_hash_check_due())):
+        if limiters is not None or (is_unique and (request.envelope.by_name or self._is_hash_check_due())):
             job.attachments.append(LimitedAttempt(self, request, limiters))
 
     def _is_hash_check_due(self) -> bool:

@@ -75,6 +75,7 @@ class LimiterServices(Feature):
 
     async def close(self, *, timeout_ms: int) -> None:
         """Stop the services, and unblock the jobs that follow the last ones that this worker ran."""
+        self._limiters.close()
         await super().close(timeout_ms=timeout_ms)
         with suppress(EchoMQError, TimeoutError):  # Another worker's sweep does it later.
             async with asyncio.timeout(timeout_ms / 1000):

@@ -14,7 +14,7 @@ and then decodes into a *verdict*, the typed reply.
 """
 
 from collections.abc import Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
 from echomq._utils.validation import check_number
@@ -34,6 +34,7 @@ from echomq.protocol.decoding import (
 from echomq.protocol.gates.records import (
     MAX_LIMITER_CONCURRENCY,
     Admitted,
+    AdmitVerdict,
     BlockedJobs,
     Blocker,
     EndedAttempt,
@@ -54,6 +55,7 @@ from echomq.protocol.records import Gone, Stale, Token
 from echomq.protocol.validation import MAX_PAUSE_MS, check_token
 
 MAX_LIMITERS_PER_CALL: Final = 100
+MAX_ADMISSIONS_PER_CALL: Final = 100
 
 
 ADMIT = Transition(
@@ -73,7 +75,7 @@ def admit(
     declared: tuple[str, LimiterRule] | None = None,
     task: str | None = None,
     cost: int = 0,
-) -> Call[Admitted | Refused | Stale]:
+) -> Call[AdmitVerdict]:
     """Ask whether a claimed job may start. Safe to retry, although that counts against rates and quotas again.
 
     Call `advance_gates` after the job has been acknowledged, whatever the verdict was.
@@ -92,6 +94,38 @@ def admit(
     return ADMIT.for_job(keys, job_id, (*args, *optional), partial(_decode_admit, job_id))
 
 
+ADMIT_MANY = Transition(
+    name="admit_many",
+    keys=("active", "gates", "gate_rules", "base"),
+    args=(),
+    more_args=ADMIT.args,
+    idempotent=True,
+)
+
+
+def admit_many(keys: QueueKeys, calls: Sequence[Call[AdmitVerdict]]) -> Call[list[AdmitVerdict]]:
+    """Combine up to 100 calls of `admit`. Safe to retry, although that counts against rates and quotas again.
+
+    Returns:
+        The verdicts of the calls before the first one that fails. If that is the very first, the whole call fails.
+    """
+    if len(calls) > MAX_ADMISSIONS_PER_CALL:
+        raise InvalidOptionError("the number of jobs", len(calls), f"at most {MAX_ADMISSIONS_PER_CALL}")
+    args: list[Arg] = []
+    for call in calls:
+        args += call.args
+        if len(call.args) < len(ADMIT.args):
+            args.append(b"0")  # The cost.
+    return ADMIT_MANY.for_queue(keys, args, partial(_decode_admit_many, calls))
+
+
+def _decode_admit_many(calls: Sequence[Call[AdmitVerdict]], replies: Reply) -> list[AdmitVerdict]:
+    if not isinstance(replies, list) or len(replies) > len(calls):
+        raise MalformedReplyError
+    return [call.decoder(reply) for call, reply in zip(calls, replies, strict=False)]
+
+
+@lru_cache(maxsize=1024)
 def _encode_rule(rule: LimiterRule) -> bytes:
     # The format is `<concurrency>|<rate>,<quota>,...|<mode>`. The quota `j500/60000` allows 500 jobs in any minute, and
     # `c9000/60000` allows a total cost of 9,000.
@@ -118,7 +152,7 @@ def _encode_rate(rate: RateLimit | Keep | None) -> bytes:
     return (rate or "").encode()
 
 
-def _decode_admit(job_id: JobId, reply: Reply) -> Admitted | Refused | Stale:
+def _decode_admit(job_id: JobId, reply: Reply) -> AdmitVerdict:
     match reply:
         case [b"admitted", 0 | 1 as advance, 0 | 1 | 2 as late]:
             return Admitted(needs_advance=advance == 1, joined_late=late == 1, has_other_hash=late == 2)

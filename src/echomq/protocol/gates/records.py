@@ -12,7 +12,7 @@ from msgspec import Struct
 from echomq._utils.text import format_rate
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits.records import RateLimit
-from echomq.protocol.records import Token
+from echomq.protocol.records import Stale, Token
 
 MAX_LIMITER_CONCURRENCY: Final = 1_000
 """The highest concurrency of a limiter, because a single script call checks all of its running jobs."""
@@ -86,6 +86,9 @@ class Refused(Struct, frozen=True):
     """The job must not start. Acknowledge it with `block`."""
 
     limiter: str
+
+
+AdmitVerdict = Admitted | Refused | Stale
 
 
 class EndedAttempt(Struct, frozen=True):

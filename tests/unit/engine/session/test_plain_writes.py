@@ -27,6 +27,7 @@ READABLE_ARGS = {
     "accept_move": "state due row_length",
     "add_markers": "marker",  # `app.shared()` is documented as readable.
     "admit": "cost",
+    "admit_many": "cost",
     "advance_gates": "passed",
     "append_output": "writer first hook",
     "begin_move": "state target",

@@ -48,6 +48,13 @@ CASES: tuple[CallCase, ...] = (
         ([b"stale"], Stale(JOB)),
     ),
     call_case(
+        calls.admit_many(KEYS, [calls.admit(KEYS, JOB, TOKEN, task="t"), calls.admit(KEYS, JOB, TOKEN, cost=3)]),
+        "active gates gate_rules .",
+        (JOB, 3, b"", b"", b"t", b"0", JOB, 3, b"", b"", b"", 3),
+        ([[b"admitted", 0, 0], [b"stale"]], [Admitted(needs_advance=False), Stale(JOB)]),
+        ([[b"refused", b"t"]], [Refused("t")]),
+    ),
+    call_case(
         calls.block(KEYS, JOB, TOKEN, "t:k", held_ms=4),
         "$ active schedule gate:waiting:t:k gates .",
         (JOB, 3, b"t:k", 4),
