@@ -205,6 +205,12 @@ EXTENSION_KEYS = [
             " time since the last job"
         ),
     ),
+    (
+        "schedules_confirmed",
+        "zset",
+        "Batches of [declared schedules](declarations.md#confirming-schedules); score is the last confirmation",
+    ),
+    ("schedules_checked", "set", "The batches whose records have not changed since they were read"),
     ("schedules:<name>", "hash", "A [schedule record](schedules.md#the-record)"),
     ("history", "list", "Index of the [history](history.md) of completed jobs; has a TTL"),
     ("history:<number>", "string", "The records of one batch of completed jobs; has a TTL"),

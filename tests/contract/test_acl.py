@@ -40,7 +40,7 @@ ADMIN_TRANSITIONS = {"find_rows", "find_unlisted", "obliterate", "repair"}
 WORKER_TRANSITIONS = {
     *("claim", "gclaim", "gbclaim", "gwclaim", "take"),
     *("complete", "complete_many", "complete_recorded", "retry", "reap", "greap_group", "gpause", "pause_for"),
-    *("complete_reported", "finish_relay"),
+    *("complete_reported", "finish_relay", "confirm_schedules"),
     "erase_entry",
     *("report_worker", "record_series", "record_usage", "set_control", "campaign", "lead_sweeps"),
 }

@@ -134,6 +134,22 @@ def test_hooks_at_most_double_the_idle_cost_of_the_most_queues(monkeypatch: pyte
     assert hooks <= 2 * plain
 
 
+def test_idle_workers_keep_many_schedules_with_few_commands() -> None:
+    async def scenario(fleet: Fleet) -> None:
+        await fleet.start_workers(2, idle.create_declaring_worker)
+        await asyncio.sleep(10)
+        fleet.reset_counts()
+        await asyncio.sleep(35)
+        assert fleet.server.commands["confirm_schedules"] <= 8 * fleet.server.calls["confirm_schedules"]
+        client = fleet.app.aschedules("q0")
+        await client.remove("report7")
+        await asyncio.sleep(10)
+        page = await client.list(limit=idle.SCHEDULES)
+        assert [schedule.state(page.now_ms) for schedule in page.schedules] == ["waiting"] * idle.SCHEDULES
+
+    run_fleet(1, scenario)
+
+
 def test_workers_that_differ_in_a_trigger_have_their_own_leaders() -> None:
     def tick() -> None: ...
 

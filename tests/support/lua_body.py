@@ -255,7 +255,8 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     or key:sub(-8) == '}:repeat' or key:sub(-11) == '}:throttled' or key:sub(-9) == '}:gpauses'
     or key:sub(-8) == '}:unique' or key == '{emq}:nodes' or key:sub(-15) == '}:workflows:due'
     or key:sub(-10) == '}:expiries' or key:sub(-11) == '}:cancelled' or key:find('}:outputs')
-    or key:sub(-19) == '}:schedules_unfired' or key:sub(-13) == '}:gate_pauses') then
+    or key:sub(-19) == '}:schedules_unfired' or key:sub(-21) == '}:schedules_confirmed'
+    or key:sub(-13) == '}:gate_pauses') then
     local flat = redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
     for i = 1, #flat, 2 do redis.call('ZADD', key, 'XX', text(tonumber(flat[i + 1]) - span), flat[i]) end
   elseif kind == 'zset' and key:sub(-7) == '}:gates' then -- The score 0 is not a time.

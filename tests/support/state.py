@@ -92,6 +92,7 @@ def is_time_scored(key: bytes) -> bool:
                 b"}:cancelled",
                 b"}:schedule",
                 b"}:schedules",
+                b"}:schedules_confirmed",
                 b"}:schedules_unfired",
                 b"}:repeat",
                 b"}:throttled",

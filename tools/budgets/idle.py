@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Middleware, Worker
+from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Limit, Middleware, Worker
 from echomq.integration import ManagedWorker
 from echomq.observability.opentelemetry import OpenTelemetryMiddleware
 from tests.simulator.fleet import OPTIONS, Fleet, create_worker, run_fleet
@@ -12,6 +12,7 @@ from tools.budgets.measure import Breakdown
 QUEUES = 5
 WARM_UP_S = 20
 MINUTES = 2
+SCHEDULES = 200
 
 
 class DiscardHook(Middleware):
@@ -36,11 +37,22 @@ def create_sidecar_worker(app: EchoMQ) -> Worker:
     return worker
 
 
+def create_declaring_worker(app: EchoMQ) -> Worker:
+    """Return a worker with many tasks, each of which has a limit and a schedule."""
+
+    async def report() -> None: ...
+
+    for index in range(SCHEDULES):
+        app.every(3600)(app.task(name=f"report{index}", queue="q0", limit=Limit(concurrency=1))(report))
+    return create_worker(app)
+
+
 IDLE_SCENARIOS: dict[str, Callable[[EchoMQ], Worker]] = {
     "idle": create_worker,
     "idle-hooks": lambda app: create_worker(app, BothHooks()),
     "idle-tracing": lambda app: create_worker(app, OpenTelemetryMiddleware()),
     "idle-celery": create_sidecar_worker,
+    "idle-declared": create_declaring_worker,
 }
 
 

@@ -1,5 +1,8 @@
 """`declare`, `confirm_schedules` and `hand_over_schedule`: which code defines a schedule, and where."""
 
+from collections.abc import Sequence
+
+import pytest
 from msgspec.structs import replace
 
 from echomq.protocol import NewSchedule, ScheduleGone
@@ -9,14 +12,17 @@ from echomq.protocol.schedules.calls import (
     confirm_schedules,
     get_schedule,
     hand_over_schedule,
+    list_schedules,
     register_schedule,
+    remove_schedule,
 )
 from echomq.protocol.schedules.records import ScheduleChange, ScheduleRegistered, ScheduleVersion, StoredSchedule
 from echomq.protocol.timing.triggers import Every
 from tests.support.case import Case
-from tests.support.state import HOUR
+from tests.support.state import HOUR, Entry
 
 HOURLY = NewSchedule(name="s", trigger=Every.from_ms(HOUR), payload=b"", source="app")
+NAMES = [f"s{number}" for number in range(20)]
 
 
 def renew(case: Case, version: str, worker: str = "w", ttl_ms: int | None = HOUR) -> InEffect | None:
@@ -35,6 +41,21 @@ def read(case: Case, name: str) -> StoredSchedule:
     stored = case.body.run(get_schedule(case.keys, name))
     assert isinstance(stored, StoredSchedule)
     return stored
+
+
+def confirm(case: Case, names: Sequence[str] = NAMES) -> list[str]:
+    return case.body.run(confirm_schedules(case.keys, dict.fromkeys(names, "v1")))
+
+
+def confirm_registered(case: Case) -> None:
+    for name in NAMES:
+        register(case, name, 1)
+    assert confirm(case) == confirm(case) == []
+
+
+def is_undeclared(case: Case, name: str) -> bool:
+    page = case.body.run_exact(list_schedules(case.keys))
+    return next(schedule for schedule in page.schedules if schedule.name == name).is_undeclared(page.now_ms)
 
 
 def test_new_release_holds_a_subject_until_its_last_worker_withdraws(case: Case) -> None:
@@ -71,8 +92,56 @@ def test_confirm_reports_outdated_schedules_and_marks_the_others_as_declared(cas
         seed.schedule(name, due=1, source=b"app", version=version, declared_at=-5)
     case.given(seed)
     versions = dict.fromkeys(("current", "old", "missing"), "v2")
-    after = seed.schedule("current", due=1, declared_at=0)
-    case.assert_step(confirm_schedules(case.keys, versions), ["old", "missing"], after)
+    assert case.body.run(confirm_schedules(case.keys, versions)) == ["old", "missing"]
+    assert [is_undeclared(case, name) for name in ("current", "old")] == [False, True]
+
+
+def test_confirming_keeps_schedules_declared_until_their_last_worker_stops(case: Case) -> None:
+    confirm_registered(case)
+    assert confirm(case, NAMES[:2]) == []  # A worker that has only some of the schedules, and then stops.
+    for _ in range(2):
+        case.body.advance(1)
+        assert all(is_undeclared(case, name) for name in NAMES)
+        assert confirm(case) == []
+        assert not any(is_undeclared(case, name) for name in NAMES)
+    case.body.advance(1)
+    assert confirm(case, NAMES[1:]) == []
+    assert [name for name in NAMES if is_undeclared(case, name)] == NAMES[:1]
+
+
+@pytest.mark.parametrize("change", ["removed", "moved", "other version", "no version", "recreated", "evicted"])
+def test_change_to_a_confirmed_schedule_is_reported_at_once(case: Case, change: str) -> None:
+    confirm_registered(case)
+    name, run = NAMES[3], case.body.run
+    if change in ("removed", "recreated"):
+        run(remove_schedule(case.keys, name))
+    if change == "moved":
+        run(hand_over_schedule(case.keys, name, epoch=2))
+    elif change == "evicted":
+        case.body.delete([case.keys.schedule_record(name)])
+    elif change == "recreated":
+        run(register_schedule(case.keys, replace(HOURLY, name=name, source=None)))
+    elif change != "removed":
+        version = ScheduleVersion("v2", 2, b"") if change == "other version" else None
+        run(register_schedule(case.keys, replace(HOURLY, name=name, version=version)))
+    assert confirm(case) == confirm(case) == [name]
+
+
+def test_confirm_samples_the_records_of_a_checked_batch(case: Case) -> None:
+    register(case, "s", 1)
+    assert confirm(case, ["s"]) == []
+    record = case.keys.schedule_record("s")
+    fields = case.body.dump()[record].value
+    assert isinstance(fields, dict)
+    case.body.load({record: Entry("hash", {**fields, b"version": b"v2"})})
+    assert confirm(case, ["s"]) == ["s"]
+
+
+def test_schedule_that_is_overwritten_at_run_time_stays_confirmed(case: Case) -> None:
+    confirm_registered(case)
+    case.body.run(register_schedule(case.keys, replace(HOURLY, name=NAMES[0], source=None, payload=b"other")))
+    assert confirm(case) == []
+    assert read(case, NAMES[0]).declared_at_ms is None
 
 
 def test_handover_keeps_an_overdue_run_and_fences_older_declarations(case: Case) -> None:

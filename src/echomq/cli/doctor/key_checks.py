@@ -44,7 +44,7 @@ QUEUE_KEY_TYPES: Final = _by_name(
         pending active schedule dead dead:cancelled cancelled g: lanes share:line share:idle gpauses throttled
         gates gate_lanes gate:holders: gate:waiting: gate:share: gate:standby: gate:line: unique schedules repeat moves
         workflows workflows:due workflows:busy workflows:targets outputs outputs:written tags tags:due tags:done
-        schedules_unfired gate_pauses expiries
+        schedules_unfired schedules_confirmed gate_pauses expiries
     """,
     hash="""
         meta metrics:completed metrics:failed metrics:cancelled glimit gactive gweight gdefaults grate gpaused_by share
@@ -55,7 +55,7 @@ QUEUE_KEY_TYPES: Final = _by_name(
         ring wake wake: history results: workflows:dispatch: flow:outbox flow:rejected notices:ticks notices:discards
         metrics:completed:data metrics:failed:data
     """,
-    set="paused fresh_next",
+    set="paused fresh_next schedules_checked",
     string="""
         de: bucket bucket: gate:bucket: gate:quota: pause: limiter watch history: receipts: stacks: resent resent:
         relayed: handover: subscribed: moved_to: moved_in: barrier

@@ -17,9 +17,13 @@
 --
 -- `schedules_unfired` lists the schedules whose latest due run created no job, for the health check. A schedule's score
 -- in that set, the first such run, is added as the field `unfired_since`.
+--
+-- `declared_at` is returned as the time at which a worker last [confirmed](declarations.md#confirming-schedules) the
+-- schedule.
 --@use parse_limit
 --@use now_ms
 --@use format_int
+--@use parse_counter
 --@use schedule_fields
 --@use count_before
 --@use read_fields
@@ -29,10 +33,23 @@
 local call = redis.call
 local max_count = parse_limit('limit', limit, 100)
 local unfired_key = open_unfired(schedules_key).key
+local now = now_ms()
+
+local confirmed_at = {} -- By batch. The schedules of a page mostly belong to the same one.
+local function last_declared_at(row)
+  if confirmed_at[row.batch] == nil then
+    confirmed_at[row.batch] = read_key('ZSCORE', schedules_key .. '_confirmed', row.batch)
+  end
+  local confirmed, stored = confirmed_at[row.batch], parse_counter(row.declared_at) or 0
+  -- The stored time is in the future if the clock has gone back.
+  local is_superseded = confirmed and (stored < tonumber(confirmed) or stored > now)
+  return is_superseded and confirmed or row.declared_at
+end
 
 -- Return the record's fields and the length of its template.
 local function read_record(schedule_name)
-  local row = read_fields(schedules_key .. ':' .. schedule_name, unpack(schedule_fields))
+  local row = read_fields(schedules_key .. ':' .. schedule_name, 'batch', unpack(schedule_fields))
+  row.declared_at = row.declared_at and row.batch and last_declared_at(row) or row.declared_at
   local fields, length = {}, 0
   for _, field in ipairs(schedule_fields) do
     local text = row[field]
@@ -52,7 +69,7 @@ if name and name ~= '' then
   local score, fields = read_key('ZSCORE', schedules_key, name), read_record(name)
   local is_known = call('EXISTS', schedules_key .. ':' .. name) == 1
   local page = is_known and { { name, score or 'inf', fields } } or {}
-  return { 'schedules', format_int(now_ms()), 0, page }
+  return { 'schedules', format_int(now), 0, page }
 end
 
 local index_key = unfired == '1' and unfired_key or schedules_key
@@ -68,4 +85,4 @@ for i = 1, count do
   page[i], bytes = { found[2 * i - 1], next_run or 'inf', fields }, bytes + length
 end
 local more = index_key == schedules_key and from + #page < call('ZCARD', schedules_key)
-return { 'schedules', format_int(now_ms()), more and 1 or 0, page }
+return { 'schedules', format_int(now), more and 1 or 0, page }

@@ -232,6 +232,10 @@ redis.call('HSET', record_key, unpack(fields))
 if #to_delete > 0 then
   redis.call('HDEL', record_key, unpack(to_delete))
 end
+if source ~= '' or not exists then
+  -- The record's version may have changed, so `confirm_schedules` has to read the records again.
+  redis.call('DEL', schedules_key .. '_checked')
+end
 if recompute or is_moved then
   redis.call('ZADD', schedules_key, is_paused and 'inf' or next_run, name)
   unfired.remove(name)

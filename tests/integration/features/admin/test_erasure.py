@@ -43,7 +43,7 @@ ONLY_IDS_NAMES_AND_NUMBERS = """
     grate gates gate_rules gate_lanes gate:holders:<gate> gate:waiting:<gate> gate:share:<gate> gate:line:<gate>
     gate:standby:<gate>
     gate:bucket:<gate> gate:quota:<gate> gate_pauses gate_pause_info gpauses gpaused_by
-    throttled bucket bucket:<group> watch wake:<random> unique schedules_unfired
+    throttled bucket bucket:<group> watch wake:<random> unique schedules_unfired schedules_confirmed schedules_checked
     de:<did>:period schedules history receipts:<prefix> control:<control_id> stacks:<worker_id> series:<period>
     workflows workflows:due workflows:busy workflows:targets workflows:sent workflows:received resent resent:<id>
     relayed:<marker_id> handover:<name> notices:ticks subscribed:<kind> moved_to:<id> moved_in:<id_prefix> moves results

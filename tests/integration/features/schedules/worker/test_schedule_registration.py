@@ -94,6 +94,7 @@ async def test_undeclared_schedule_is_logged_but_kept(
     await app.aschedules(queue).register("manual", Every.from_ms(3_600_000), b'{"task": "tidy"}')
     keys = QueueKeys(queue)
     server.execute("HSET", keys.schedule_record("obsolete").decode(), "declared_at", "1")
+    server.execute("DEL", f"{keys.schedules.decode()}_confirmed")
     server.execute("ZADD", keys.schedules.decode(), "1", "obsolete")
     async with EchoMQ(server.url) as newer:
         register_tidy_task(newer, queue)
