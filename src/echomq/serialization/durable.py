@@ -62,6 +62,10 @@ class _LoadedTypes(TypeRegistry):
 
     __slots__ = ()
 
+    @property
+    def has_strings(self) -> bool:
+        return True
+
     def find(self, cls: object) -> RegisteredType | None:
         if (registered := super().find(cls)) is not None or not isinstance(cls, type):
             return registered

@@ -9,7 +9,6 @@ keys are therefore inserted into a scratch table, within a budget of CPU time th
 need. A value that exceeds the budget is rejected.
 """
 
-import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -20,7 +19,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Raw
 
-from echomq.serialization.codecs import DecodeHook, Encoding, InvalidValueError
+from echomq.serialization.codecs import DecodeHook, Encoding, InvalidValueError, split_map
 
 MIN_CHECKED_BYTES: Final = 2048
 """A smaller value has too few keys to be slow."""
@@ -33,8 +32,6 @@ _BUDGET_PER_HASH: Final = 20
 
 _ARRAY_MARKERS: Final = {"json": frozenset(b"["), "msgpack": frozenset([*range(0x90, 0xA0), 0xDC, 0xDD])}
 _MAP_MARKERS: Final = {"json": frozenset(b"{"), "msgpack": frozenset([*range(0x80, 0x90), 0xDE, 0xDF])}
-# The first bytes of msgpack's map 16 and map 32. Any other map has at most 15 keys.
-_find_large_map: Final = re.compile(rb"[\xde\xdf]").search
 
 
 def check_keys(keys: Sequence[object], *, for_dict: bool) -> None:
@@ -82,7 +79,7 @@ class KeyChecker:
             # false length without allocating.
             msgspec.msgpack.decode(encoded, type=Raw)
         if len(encoded) >= MIN_CHECKED_BYTES and (
-            self.has_typed_keys or (self._encoding == "msgpack" and _find_large_map(encoded))
+            self.has_typed_keys or (self._encoding == "msgpack" and _may_have_large_map(encoded))
         ):
             self._check_encoded(bytes(encoded).lstrip() if self._encoding == "json" else encoded, 0)
 
@@ -105,12 +102,13 @@ class KeyChecker:
             return
         codec = msgspec.json if self._encoding == "json" else msgspec.msgpack
         parts = _split_map(encoded, self._encoding) if is_map else codec.decode(encoded, type=list[Raw])
-        for part in parts:
-            if len(part) >= MIN_CHECKED_BYTES:
-                self._check_encoded(part, depth + 1)
+        if max(map(len, parts), default=0) >= MIN_CHECKED_BYTES:  # Most arrays need no loop.
+            for part in parts:
+                if len(part) >= MIN_CHECKED_BYTES:
+                    self._check_encoded(part, depth + 1)
         keys = parts[::2] if is_map else parts
         # Unlike JSON, msgpack allows keys of any type, so even a map without an annotation can have colliding keys.
-        if is_map and self._encoding == "msgpack":
+        if is_map and self._encoding == "msgpack" and not _has_string_keys(encoded):
             _check_readable(keys, _decode_msgpack_key, for_dict=True)
         for hint, for_dict in self._key_hints:
             if for_dict == is_map and len(keys) > _BATCH_SIZE // 2:
@@ -137,6 +135,20 @@ def _split_map(encoded: bytes | Raw, encoding: Encoding) -> list[Raw]:
     start = {0xDE: 3, 0xDF: 5}.get(view[0], 1)
     length = int.from_bytes(view[1:start]) if start > 1 else view[0] & 0x0F
     return msgspec.msgpack.decode(b"\xdd" + (2 * length).to_bytes(4) + view[start:], type=list[Raw])
+
+
+def _may_have_large_map(encoded: bytes | Raw) -> bool:
+    """Search for the first bytes of msgpack's map 16 and map 32. Any other map has at most 15 keys."""
+    data = bytes(encoded)
+    return 0xDE in data or 0xDF in data
+
+
+def _has_string_keys(encoded: bytes | Raw) -> bool:
+    try:
+        split_map("msgpack", encoded)
+    except (msgspec.MsgspecError, ValueError):
+        return False
+    return True
 
 
 def _decode_msgpack_key(key: Raw) -> object:

@@ -26,16 +26,21 @@ from uuid import UUID
 import msgspec
 from msgspec.inspect import (
     AnyType,
+    BoolType,
     CollectionType,
     CustomType,
     DataclassType,
     DateTimeType,
     DateType,
     DictType,
+    FloatType,
     FrozenSetType,
+    IntType,
+    ListType,
     LiteralType,
     Metadata,
     NamedTupleType,
+    NoneType,
     SetType,
     StrType,
     StructType,
@@ -65,6 +70,10 @@ _BUILT_IN_TYPES: Final[dict[type[Type], Any]] = {
 }
 _MAX_TYPES: Final = 10_000
 _MAX_REASON_LENGTH: Final = 200
+_NATIVE_TYPES: Final = (
+    *(AnyType, NoneType, BoolType, IntType, FloatType, StrType, LiteralType),
+    *(ListType, TypedDictType, UnionType, Metadata),
+)
 _RECORD_TYPES: Final = (StructType, DataclassType, TypedDictType)
 # While a test has frozen time, `type_info` may describe these classes as custom types. msgspec still decodes them.
 _DATE_CLASSES: Final[tuple[Any, ...]] = (RealClasses.date, RealClasses.datetime)
@@ -278,6 +287,13 @@ def find_key_hints(hint: object) -> Iterator[tuple[Any, bool]]:
             yield to_hint(part.item_type), False
         elif isinstance(part, DictType) and not isinstance(part.key_type, StrType | AnyType):
             yield to_hint(part.key_type), True
+
+
+def is_native(part: Type) -> bool:
+    """Return whether a type, apart from those nested in it, is read from JSON and msgpack without a conversion."""
+    if isinstance(part, DictType):
+        return isinstance(part.key_type, StrType | AnyType)
+    return isinstance(part, _NATIVE_TYPES)
 
 
 def to_hint(part: Type) -> Any:

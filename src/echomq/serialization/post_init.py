@@ -27,7 +27,15 @@ from msgspec import inspect as info
 
 from echomq.serialization.codecs import SCALAR_TYPES, encode, reraise_if_from_signal_handler
 from echomq.serialization.hints import to_hint, walk_types
-from echomq.serialization.models import dump_model, dump_set_fields, is_pydantic_model, is_pydantic_validator, to_json
+from echomq.serialization.models import (
+    dump_list,
+    dump_model,
+    dump_set_fields,
+    find_list_adapter,
+    is_pydantic_model,
+    is_pydantic_validator,
+    to_json,
+)
 
 Convert = Callable[[object, Any], Any]
 """Converts stored data to an annotation."""
@@ -200,12 +208,21 @@ def _assign_fields(record: object, sent: dict[str, object]) -> None:
 def restore_model_fields(model: Any, stored: object) -> None:
     """Give a model that pydantic has just validated, and the models and dataclasses inside it, their stored fields."""
     cls: Any = type(model)
-    if _contains_post_init(cls) and not _is_dumped_as(model, stored):
+    if contains_post_init(cls) and not _is_dumped_as(model, stored):
         _restore_nested(model, stored, cls)
 
 
+def restore_list_fields(cls: Any, models: list[Any], stored: list[object]) -> None:
+    """Like `restore_model_fields`, for the result of `load_list`."""
+    with suppress(ValueError):
+        if dump_list(find_list_adapter(cls), models) == stored:
+            return
+    for model, item in zip(models, stored, strict=True):
+        restore_model_fields(model, item)
+
+
 @lru_cache(maxsize=1024)
-def _contains_post_init(model_class: Any) -> bool:
+def contains_post_init(model_class: Any) -> bool:
     """Search the schema of a model, which names each class that the model can contain."""
 
     def search(node: object) -> bool:

@@ -6,25 +6,43 @@ differ, the sender gets an error with the path of the difference, instead of the
 `==` alone is too strict for this: it fails for NaN, for datetimes in a DST fold (the hour that repeats when daylight
 saving time ends), for classes without `__eq__`, and for a tuple that is decoded as the annotated list. It also cannot
 report where two values differ.
+
+The comparison handles whole columns at a time (see `columns.py`) where both values have the same classes. It compares
+one part at a time where they do not, and to find the path of a difference.
 """
 
 import math
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from datetime import datetime, time
 from decimal import Decimal
 from enum import Enum
-from functools import cache
+from functools import cache, lru_cache
+from itertools import repeat
+from operator import attrgetter, getitem
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
 import msgspec
-from msgspec import Struct
 
 from echomq.serialization.codecs import SCALAR_TYPES, InvalidValueError, suggest_primary_key, type_name
-from echomq.serialization.models import is_pydantic_model
+from echomq.serialization.columns import (
+    Column,
+    ColumnWalker,
+    TooManyPartsError,
+    group_by_class,
+    join,
+    split_records,
+    split_rows,
+)
+from echomq.serialization.models import get_fields_set, is_pydantic_model
+
+_ColumnPairs = Iterable[tuple[Column, Column]]
 
 _SEQUENCES: Final = (list, tuple)
+_MODEL_STATE: Final = ("__dict__", "__pydantic_extra__", "__pydantic_private__")
+_get_zone: Final = attrgetter("tzinfo")
 
 
 def check_equivalent(
@@ -48,20 +66,34 @@ def check_equivalent(
         exact_sequences: Reject a tuple that is decoded as a list, and the reverse.
         skip_root: Compare the contents of `original` even if its class is registered.
     """
-    comparison = _Comparison(find_type, dicts_as_records, exact_sequences)
-    (comparison.check_contents if skip_root else comparison.check)(original, decoded)
+    comparison = _Comparison(find_type, dicts_as_records=dicts_as_records, exact_sequences=exact_sequences)
+    if skip_root:
+        comparison.check_contents(original, decoded)
+        return
+    with suppress(InvalidValueError, TooManyPartsError, KeyError):
+        comparison.check_columns([original], [decoded])
+        return
+    comparison.check(original, decoded)
 
 
 def field_names(value: Any) -> Iterable[str] | None:
     """Return the field names of a Struct, dataclass, pydantic or attrs instance, and None for anything else."""
     cls: Any = type(value)
+    names = _declared_names(cls)
+    if names is not None and is_pydantic_model(cls):
+        return [*names, *(value.__pydantic_extra__ or ()), *(value.__pydantic_private__ or ())]
+    return names
+
+
+@lru_cache(maxsize=1024)
+def _declared_names(cls: Any) -> tuple[str, ...] | None:
     if issubclass(cls, msgspec.Struct):
         return tuple(cls.__struct_fields__)
     if is_dataclass(cls):
-        return [field.name for field in fields(cls)]
+        return tuple(field.name for field in fields(cls))
     if is_pydantic_model(cls):
-        return [*cls.model_fields, *(value.__pydantic_extra__ or ()), *(value.__pydantic_private__ or ())]
-    return [attribute.name for attribute in getattr(cls, "__attrs_attrs__", ())] or None
+        return tuple(cls.model_fields)
+    return tuple(attribute.name for attribute in getattr(cls, "__attrs_attrs__", ())) or None
 
 
 @cache
@@ -80,10 +112,61 @@ def has_partial_equality(cls: Any) -> bool:
     return not all(is_compared) or (code is not None and not code.co_filename.startswith("<"))
 
 
-class _Comparison(Struct, frozen=True):
-    find_type: Callable[[type], object]
-    dicts_as_records: bool
-    exact_sequences: bool
+class _Comparison(ColumnWalker):
+    __slots__ = ("dicts_as_records", "exact_sequences", "find_type")
+
+    def __init__(self, find_type: Callable[[type], object], *, dicts_as_records: bool, exact_sequences: bool) -> None:
+        super().__init__()
+        self.find_type = find_type
+        self.dicts_as_records = dicts_as_records
+        self.exact_sequences = exact_sequences
+
+    def check_columns(self, originals: Column, copies: Column) -> None:
+        """Like `check` for each pair of parts, but an error has no useful path, and a lost key is a `KeyError`."""
+        groups = group_by_class(originals)
+        if SCALAR_TYPES.issuperset(groups) and originals == copies:
+            return
+        if len(groups) == 1:
+            copied = dict.fromkeys(groups, copies)
+        elif list(map(type, originals)) == list(map(type, copies)):
+            copied = dict(group_by_class(copies))
+        else:
+            self._check_items(zip(repeat(None), originals, copies), "")
+            return
+        for cls, parts in groups.items():
+            if (pairs := self._open(cls, parts, copied[cls])) is None:
+                self._check_items(zip(repeat(None), parts, copied[cls]), "")
+            for inner_originals, inner_copies in pairs or ():
+                self.check_columns(inner_originals, inner_copies)
+
+    def _open(self, cls: Any, originals: Column, copies: Column) -> _ColumnPairs | None:
+        """Compare parts of one class and return the columns inside them, or None if `check` has to decide."""
+        if cls in SCALAR_TYPES:
+            return [] if originals == copies else None
+        allowed = _SEQUENCES if cls in _SEQUENCES and not self.exact_sequences else (cls,)
+        if not set(map(type, copies)).issubset(allowed):
+            return None
+        if getattr(self.find_type(cls), "encode", None) is not None:
+            return []
+        if issubclass(cls, dict | list | tuple):
+            return self._open_containers(cls, originals, copies)
+        if (names := _declared_names(cls)) is not None:
+            return _open_records(cls, names, originals, copies)
+        keeps_zones = not issubclass(cls, datetime | time) or _zone_keys(originals) == _zone_keys(copies)
+        return [] if keeps_zones and originals == copies else None
+
+    def _open_containers(self, cls: type, originals: Column, copies: Column) -> _ColumnPairs | None:
+        self._count(originals)
+        if list(map(len, originals)) != list(map(len, copies)):
+            return None
+        if not issubclass(cls, dict):
+            return [(join(originals), join(copies))]
+        if cls is not dict:
+            return None
+        if (rows := split_rows(originals)) is not None:
+            return [(column, list(map(getitem, copies, repeat(key)))) for key, column in rows.items()]
+        has_same_keys = join(originals) == join(copies)
+        return [(join(map(dict.values, originals)), join(map(dict.values, copies)))] if has_same_keys else None
 
     def check(self, original: Any, decoded: Any) -> None:
         custom = self.find_type(type(original))
@@ -131,6 +214,18 @@ class _Comparison(Struct, frozen=True):
             except InvalidValueError as error:
                 error.path = step.format(key) + error.path
                 raise
+
+
+def _open_records(cls: type, names: tuple[str, ...], originals: Column, copies: Column) -> _ColumnPairs | None:
+    if is_pydantic_model(cls):
+        if list(map(get_fields_set, originals)) != list(map(get_fields_set, copies)):
+            return None
+        names = _MODEL_STATE
+    return zip(split_records(originals, names), split_records(copies, names), strict=True)
+
+
+def _zone_keys(times: Column) -> list[object]:
+    return list(map(getattr, map(_get_zone, times), repeat("key"), repeat(None)))
 
 
 def _describe_conversion(original: object, decoded: object) -> str:

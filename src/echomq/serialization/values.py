@@ -1,7 +1,8 @@
 """Serialize one value according to its annotation, and verify that the reader will get the same value.
 
-Each parameter of a task, and its result, has a `ValueCodec`. The codec decodes whatever it has just encoded and
-compares the copy, so that a value which would change is rejected at the sender.
+Each parameter of a task, and its result, has a `ValueCodec`. The codec decodes what it has just encoded and
+compares the copy, so that a value which would change is rejected at the sender. A value that only consists of JSON's
+own types cannot change (see `plain.py`), and is merely validated if its annotation asks for no conversion.
 
 Most values take the fast, *plain* route, on which msgspec writes and reads them directly. If that fails or would change
 the value, it is written with *type tags* instead. For example, a UUID for a parameter of type `UUID` is a plain string.
@@ -49,10 +50,13 @@ from echomq.serialization.hints import (
     adapt_hint,
     find_key_hints,
     format_hint,
+    is_native,
     name_expected_class,
     walk_types,
 )
+from echomq.serialization.model_reader import ModelReader
 from echomq.serialization.models import ModelFields, is_pydantic_model, load_model
+from echomq.serialization.plain import Risk, assess
 from echomq.serialization.post_init import (
     Convert,
     copy_containers,
@@ -103,11 +107,15 @@ class ValueCodec:
         "_decode_untyped",
         "_dicts_as_records",
         "_encode",
+        "_encoding",
         "_has_custom",
         "_has_dicts",
         "_has_iterables",
+        "_is_native",
         "_is_untyped",
         "_key_checker",
+        "_model_packer",
+        "_model_reader",
         "_needs_inspection",
         "_packer",
         "_type_to_restore",
@@ -123,6 +131,7 @@ class ValueCodec:
         self._annotation = hint
         self.hint: Any = adapt_hint(hint, types)
         self._types = types
+        self._encoding: Encoding = encoding
         self._dicts_as_records = dicts_as_records
         self._packer = Packer(types, encoding, _convert)
         self._encode = get_encoder(encoding)
@@ -134,6 +143,7 @@ class ValueCodec:
         self._is_untyped = any(isinstance(part, info.AnyType) for part in parts) or any(
             cls is object or isinstance(cls, OneOf) for cls in custom
         )
+        self._is_native = all(map(is_native, parts))
         self._has_dicts = any(isinstance(part, info.DictType) for part in parts)
         # `encode` normally trusts `==` to show that the plain form is exact. But equality ignores the name of a time
         # zone, the order of an OrderedDict and some fields of records, so such values need a closer inspection.
@@ -145,6 +155,13 @@ class ValueCodec:
         has_any_keys = encoding == "msgpack" and (self._is_untyped or bool(custom))
         self.may_have_slow_keys = has_any_keys or self._key_checker.has_typed_keys
         self._has_custom = bool(custom)
+        has_models = any(
+            is_pydantic_model(member)
+            for cls in custom
+            for member in (cls.members if isinstance(cls, OneOf) else (cls,))
+        )
+        self._model_packer = Packer(types, encoding, _convert, checks_models=False) if has_models else None
+        self._model_reader = ModelReader.find(self.hint)
         self.has_classes = bool(classes)
         self._decode_input = make_decoder(encoding, self.hint, _input_hook) if custom else self._decode_plain
         self._has_iterables = bool(custom) or any(
@@ -152,44 +169,33 @@ class ValueCodec:
         )
 
     @property
-    def may_need_tags(self) -> bool:
-        """Whether `needs_tags` can be true for some value, now or once another class is registered."""
-        return self._needs_inspection or self.has_classes
-
-    @property
     def accepts_objects(self) -> bool:
         """Whether msgspec could mistake a tagged value for a dict or record instead of rejecting it."""
         return self._is_untyped or self.has_classes or self._has_dicts
 
     @property
-    def restores_fields(self) -> bool:
-        """Whether the annotation has a record whose `__post_init__` could change fields, which `decode` restores."""
-        return self._type_to_restore is not None
+    def needs_own_decoding(self) -> bool:
+        """Whether `decode` does more than msgspec would: it reads models in bulk, or undoes a `__post_init__`."""
+        return self._type_to_restore is not None or self._model_reader is not None
 
     def may_use_custom_encoder(self, encoded: bytes) -> bool:
         """Return whether a registered type or a model's serializer may have written a value in this data."""
         return self._has_custom or (bool(self._types.by_class) and find_tag(encoded) is not None)
 
-    def needs_tags(self, value: object) -> bool:
-        """Return whether a value needs tags to keep something that `==` ignores, such as the name of its time zone."""
-        is_inspected = self._needs_inspection or (self.has_classes and bool(self._types.by_class))
-        return is_inspected and self._packer.needs_tags(value)
-
     def encode(self, value: object, *, with_tags: bool = False) -> bytes:
-        """Serialize a value, and decode it once to verify that nothing is lost.
+        """Serialize a value, and verify that nothing is lost.
 
         `with_tags` writes the tags that this annotation makes redundant, for a reader with another annotation.
         """
         try:
-            if self._has_iterables:
-                value = self._collect(value, self._annotation)
-            if with_tags:
-                try:
-                    return self._encode_tagged(value)
-                except Exception as error:  # A few types, such as `msgspec.Raw`, only have the plain form.
-                    reraise_if_from_signal_handler(error)
-            encoded = None if self.needs_tags(value) else self._encode_plain(value)
-            return self._encode_tagged(value) if encoded is None else encoded
+            try:
+                return self._encode_checked(value, with_tags=with_tags)
+            except Exception as error:
+                reraise_if_from_signal_handler(error)
+                # Iterables such as generators are rare, and the first attempt rejects them without consuming them.
+                if not self._has_iterables or (collected := self._collect(value, self._annotation)) is value:
+                    raise
+            return self._encode_checked(collected, with_tags=with_tags)
         except Exception as error:
             raise self._translate(error) from _root_cause(error)
 
@@ -261,28 +267,58 @@ class ValueCodec:
             return self._decode_untagged(encoded)
         value = self._packer.unpack(self._decode_untyped(encoded))
         self._key_checker.check_decoded(value)
-        return _convert(value, self.hint)
+        models = None if self._model_reader is None else self._model_reader.read(value)
+        return _convert(value, self.hint) if models is None else models
 
     def _decode_untagged(self, encoded: bytes | msgspec.Raw) -> Any:
+        if (reader := self._model_reader) is not None:
+            is_json = self._encoding == "json"
+            models = reader.read_json(bytes(encoded)) if is_json else reader.read(self._decode_untyped(encoded))
+            if models is not None:
+                return models
         value = self._decode_plain(encoded)
         if self._type_to_restore is None:
             return value
         return restore_fields(value, self._decode_untyped(encoded), self._type_to_restore, _convert_with_msgspec)
 
+    def _encode_checked(self, value: object, *, with_tags: bool) -> bytes:
+        is_inspected = self._needs_inspection or (self.has_classes and bool(self._types.by_class))
+        risk = assess(value, self._types, self._encoding) if is_inspected or self._is_native else Risk.VISIBLE
+        if with_tags and risk is not Risk.NONE:
+            try:
+                return self._encode_tagged(value)
+            except Exception as error:  # A few types, such as `msgspec.Raw`, only have the plain form.
+                reraise_if_from_signal_handler(error)
+        encoded = None if risk is Risk.HIDDEN and is_inspected else self._encode_plain(value, risk)
+        return self._encode_tagged(value) if encoded is None else encoded
+
     def _encode_tagged(self, value: object) -> bytes:
+        if self._model_packer is not None:
+            # Most models survive in their JSON form. Only if one does not is each model tried on its own.
+            try:
+                encoded = self._encode(self._model_packer.pack(value))
+                check_equivalent(value, self._decode(encoded), find_type=self._types.find, exact_sequences=True)
+            except Exception as error:
+                reraise_if_from_signal_handler(error)
+            else:
+                return encoded
         encoded = self._encode(self._packer.pack(value))
         self._check(value, self._decode(encoded))
         return encoded
 
-    def _encode_plain(self, value: object) -> bytes | None:
+    def _encode_plain(self, value: object, risk: Risk) -> bytes | None:
         """Serialize a value without tags, or return None if it would not survive that."""
         try:
             encoded = self._encode(value)
             # The value itself contains the text of a tag, which a reader would misread in the plain form.
             if find_tag(encoded) is not None:
                 return None
-            decoded = self._decode_untagged(encoded)
-            if decoded != value:
+            if risk is Risk.NONE and self._is_native:
+                # The reader will parse exactly this value, so it only remains to validate it.
+                decoded = msgspec.convert(value, self.hint)
+            else:
+                decoded = self._decode_untagged(encoded)
+            if decoded is not value and decoded != value:
                 if self._is_untyped:  # Nothing would turn a list back into a tuple.
                     return None
                 self._check(value, decoded)
@@ -309,6 +345,8 @@ class ValueCodec:
             return value
         value = _to_collection(value, origin)
         if not arguments or not typing.get_args(item_hint := arguments[-1]):
+            return value
+        if type(value) is list and _are_collected(value, item_hint):
             return value
         if type(value) is dict and origin in _MAPPING_ORIGINS:
             return {key: self._collect(item, item_hint) for key, item in value.items()}
@@ -490,6 +528,12 @@ def _to_collection(value: Any, origin: object) -> object:
     if len(items) > _MAX_ITERATED_ITEMS:
         raise InvalidValueError(f"{cls.__name__} yields more than {_MAX_ITERATED_ITEMS:,} items")
     return set(items) if origin in _SET_ORIGINS else items
+
+
+def _are_collected(items: list[Any], hint: Any) -> bool:
+    """Return whether some items are lists or dicts, and their annotation asks for no collection inside them."""
+    is_flat = typing.get_origin(hint) in (list, dict) and not typing.get_args(typing.get_args(hint)[-1])
+    return is_flat and {list, dict}.issuperset(map(type, items))
 
 
 def _is_lazy_iterable(cls: type) -> bool:

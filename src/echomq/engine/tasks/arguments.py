@@ -5,10 +5,10 @@ that knows the signature names every argument that it can, so parameters can be 
 while jobs are queued. Omitted arguments are not stored; the function's default applies when the job runs.
 For example, for `def add(x, y=1, *rest)`, `add(5)` is stored as `{"x": 5}`, and `add(5, 6, 7)` as `{"*": [5, 6, 7]}`.
 
-Each task gets a generated `msgspec.Struct` with one field per parameter, which binds, encodes and decodes an ordinary
-call in one step each. This is the fast path. Any other call, and any call that fails there, is processed one argument
-at a time, which also gives precise errors. That includes values that need *tags*: markers in the payload that record a
-type which the annotation does not imply.
+Each task gets a generated `msgspec.Struct` with one field per parameter, which binds and decodes an ordinary call in
+one step each, and encodes a call whose arguments are scalars. This is the fast path. Any other call, and any call that
+fails there, is processed one argument at a time, which also gives precise errors. That includes values that need
+*tags*: markers in the payload that record a type which the annotation does not imply.
 
 The producer calls `ArgumentCodec.encode`, and the worker calls `decode` and `to_call_args`. The other methods serve
 unique jobs, limits, upgrades and workflows. In a workflow, an argument is *open* if it is the result of another job,
@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, Union, get_args, get_origin
 
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
-from msgspec.structs import asdict
+from msgspec.structs import asdict, astuple
 
 from echomq._utils.errors import SignatureMismatchError
 from echomq._utils.introspection import name_arguments
@@ -42,6 +42,7 @@ from echomq.serialization.codecs import (
 )
 from echomq.serialization.hashing import MIN_CHECKED_BYTES
 from echomq.serialization.hints import name_actual_class
+from echomq.serialization.plain import COMPARABLE_CLASSES
 from echomq.serialization.tags import TAG_KEY, TypeRegistry, find_tag
 from echomq.serialization.values import LenientCodec, RandomizedValueError, ValueCodec, Warn, decode_hook
 
@@ -51,6 +52,7 @@ Arguments = msgspec.Struct
 _POSITIONAL_KEY: Final = "*"
 _POSITIONAL_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _COMPLEX_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+_FAST_CLASSES: Final = COMPARABLE_CLASSES | {UnsetType}
 _CONTEXT_NAMES: Final = ("ctx", "context", "self")
 _HIDDEN_REASON: Final = "the value is invalid or changes when serialized; the details are hidden because of a `Secret`"
 _RANDOMIZED_HINT: Final = (
@@ -84,7 +86,6 @@ class ArgumentCodec:
         "_decodes_at_once",
         "_encode",
         "_has_optional",
-        "_inspected",
         "_is_simple",
         "_key_codec",
         "_keywords",
@@ -135,8 +136,6 @@ class ArgumentCodec:
         self._decode = make_decoder(encoding, self._struct, decode_hook)
         self._split_map = make_decoder(encoding, dict[str, Raw])
         self._split_array = make_decoder(encoding, list[Raw])
-        # The parameters whose values have to be checked for tags before the fast path may encode them.
-        self._inspected = [item for item in self._codecs.items() if item[1].may_need_tags]
         self.has_classes = any(codec.has_classes for codec in self._codecs.values())
         # Whether msgspec could mistake a tagged value for a dict or record, so that tags must avoid the fast path.
         self._accepts_objects = any(codec.accepts_objects for codec in self._codecs.values())
@@ -150,8 +149,7 @@ class ArgumentCodec:
         self._var_keyword = next((p.name for p in parameters if p.kind is Parameter.VAR_KEYWORD), None)
         # A simple function can be called with keywords alone, which the fast path requires.
         self._is_simple = signature.accepts_keywords and not any(p.kind in _COMPLEX_KINDS for p in signature.all)
-        # The fast path cannot restore the fields that a record's `__post_init__` changes during decoding.
-        self._decodes_at_once = self._is_simple and not any(codec.restores_fields for codec in self._codecs.values())
+        self._decodes_at_once = self._is_simple and not any(codec.needs_own_decoding for codec in self._codecs.values())
         self._has_optional = any(param.is_optional for param in parameters)
 
     @property
@@ -164,7 +162,7 @@ class ArgumentCodec:
         return set() if self._var_keyword else set(names) - self._names
 
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-        """Serialize the arguments of a call, and decode them once to verify that the worker will get the same values.
+        """Serialize the arguments of a call, and verify that the worker will get the same values.
 
         Raises:
             InvalidArgumentsError: The arguments do not match the signature or do not survive serialization.
@@ -177,7 +175,7 @@ class ArgumentCodec:
             reraise_if_from_signal_handler(error)
             return self._encode_each(self._bind(args, kwargs))
         try:
-            if not (self._inspected and self._needs_tags(bound)):
+            if _FAST_CLASSES.issuperset(map(type, astuple(bound))):
                 encoded = self._encode(bound)
                 if self._decode(encoded) == bound and not (self._accepts_objects and find_tag(encoded)):
                     return encoded
@@ -416,12 +414,6 @@ class ArgumentCodec:
         return (), kwargs
 
     # Encoding one argument at a time
-
-    def _needs_tags(self, bound: Arguments) -> bool:
-        for name, codec in self._inspected:
-            if (value := getattr(bound, name)) is not UNSET and codec.needs_tags(value):
-                return True
-        return False
 
     def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], *, is_partial: bool = False) -> dict[str, Any]:
         for name in kwargs:
