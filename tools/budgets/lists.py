@@ -1,16 +1,13 @@
 """Counts the calls of echomq's functions for each job that `echomq job list` prints."""
 
 import io
-from collections import Counter
 from contextlib import redirect_stdout
-from types import FrameType
 from typing import Any
 
 from echomq import EchoMQ
 from echomq.cli.commands.job.listing import list_jobs
 from tests.support.servers import valkey_server
-from tools.budgets.measure import Breakdown, profiled
-from tools.budgets.process_task import INLINED_SINCE_PYTHON_3_12
+from tools.budgets.measure import Breakdown, count_calls
 
 LISTS_SCENARIO = "job-list"
 JOBS = 10
@@ -37,15 +34,6 @@ def measure_lists() -> Breakdown:
 
 
 def _count_calls(url: str, queue: str) -> dict[str, float]:
-    calls = Counter[str]()
-
-    def profile(frame: FrameType, event: str, _: object) -> None:
-        module, code = frame.f_globals.get("__name__", ""), frame.f_code
-        # The connector's calls depend on the pieces in which a reply arrives.
-        is_counted = module.startswith("echomq.") and not module.startswith("echomq.connector.")
-        if event == "call" and is_counted and code.co_name not in INLINED_SINCE_PYTHON_3_12:
-            calls[f"{module}:{code.co_qualname}"] += 1
-
-    with redirect_stdout(io.StringIO()), profiled(profile):
-        list_jobs([queue], url=url)
-    return {name: count / JOBS for name, count in sorted(calls.items())}
+    with redirect_stdout(io.StringIO()):
+        calls = count_calls(lambda: list_jobs([queue], url=url))
+    return {name: count / JOBS for name, count in calls.items()}

@@ -258,6 +258,22 @@ def profiled(function: Callable[[FrameType, str, Any], object] | None) -> Iterat
         sys.setprofile(previous)
 
 
+def count_calls(action: Callable[[], object]) -> dict[str, float]:
+    """Return how often an action calls each of echomq's functions in this thread."""
+    calls = Counter[str]()
+
+    def profile(frame: FrameType, event: str, _: object) -> None:
+        module, code = frame.f_globals.get("__name__", ""), frame.f_code
+        # The connector's calls depend on the pieces in which a reply arrives.
+        is_counted = module.startswith("echomq.") and not module.startswith("echomq.connector.")
+        if event == "call" and is_counted and code.co_name not in INLINED_SINCE_PYTHON_3_12:
+            calls[f"{module}:{code.co_qualname}"] += 1
+
+    with profiled(profile):
+        action()
+    return dict(sorted(calls.items()))
+
+
 def read_info(client: RawConnection, section: str) -> str:
     """Return a section of the server's INFO."""
     reply = client.execute("INFO", section)
