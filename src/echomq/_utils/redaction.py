@@ -420,7 +420,7 @@ class Redactor:
         room = length + 2 * _CUT_MARGIN
         while self._hook is None and room <= _MAX_CUT_LENGTH:  # A hook may decide by any part of the value.
             # Bytes are hidden as a whole if any part of them quotes a secret.
-            cutter = _Cutter(room, cuts_bytes=not (self.secrets or any(self._get_quotes())))
+            cutter = _Cutter(room, self.hide, cuts_bytes=not (self.secrets or any(self._get_quotes())))
             text = show(cutter.cut(value, 0))
             if not cutter.has_cut or _count_settled(text) >= length:
                 return text[:length]
@@ -487,8 +487,9 @@ class Redactor:
 class _Cutter:
     """Copies the start of nested data, until it has taken about `room` characters."""
 
-    def __init__(self, room: int, *, cuts_bytes: bool) -> None:
+    def __init__(self, room: int, hide: Callable[[Any], Any], *, cuts_bytes: bool) -> None:
         self._room = room
+        self._hide = hide
         self._cuts_bytes = cuts_bytes
         self.has_cut = False
 
@@ -499,7 +500,7 @@ class _Cutter:
         if depth >= _MAX_DEPTH:
             return value
         if type(value) is dict and not _hides_value(value):
-            return {self._keep_key(key): self.cut(value[key], depth + 1) for key in self._while_room(value)}
+            return self._cut_dict(value, depth)
         if type(value) is list or type(value) is tuple:
             return type(value)(self.cut(item, depth + 1) for item in self._while_room(value))
         return value
@@ -511,9 +512,15 @@ class _Cutter:
                 return
             yield item
 
-    def _keep_key(self, key: T) -> T:
-        self._room -= len(key) if isinstance(key, str) else 0
-        return key
+    def _cut_dict(self, mapping: dict[Any, Any], depth: int) -> dict[Any, Any]:
+        start = {}
+        for key in self._while_room(mapping):
+            self._room -= len(key) if isinstance(key, str) else 0
+            start[key] = self.cut(mapping[key], depth + 1)
+        # Keys that are shown alike merge into one. The value that was cut could then appear in an earlier key's place.
+        if self.has_cut and len({*map(str, self._hide(dict.fromkeys(start)))}) < len(start):
+            return mapping
+        return start
 
     def _cut_text(self, text: str | bytes) -> str | bytes:
         start = text[: max(self._room, 0)]
