@@ -38,6 +38,11 @@ TASKS = {name: app.task(name=name, **options)(count) for name, options in _OPTIO
 process_task = TASKS["process"]  # A task process finds it in the module.
 
 
+@app.task(name="thread", executor="thread")
+def ignore(document: dict[str, str]) -> None:
+    pass
+
+
 @app.task(max_attempts=2, retry_on=())
 def leak(document: Document, token: Secret[str]) -> None:
     raise ValueError(f"{token} was refused")

@@ -45,11 +45,12 @@ async def test_invalid_arguments_end_the_same_way_at_any_size(server: RealServer
     assert endings[0] == endings[1]
 
 
+@pytest.mark.parametrize("name", ["default", "thread"])
 async def test_large_job_of_another_release_is_deferred_without_an_attempt(
-    server: RealServer, tasks: ModuleType
+    server: RealServer, tasks: ModuleType, name: str
 ) -> None:
     async with start(server) as worker, EchoMQ(server.url) as other:
-        job = await other.task_by_name("default").aenqueue(document={"name": "a", "text": LARGE}, added_later=1)
+        job = await other.task_by_name(name).aenqueue(document={"name": "a", "text": LARGE}, added_later=1)
         await worker.wait_for_log("added_later")
         status = await job.astatus()
     assert (status.state, status.attempts) == (JobState.DELAYED, 0)

@@ -21,6 +21,7 @@ from echomq.engine.tasks.definition import TaskDefaults, TaskDefinition, check_d
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.options.naming import check_task_name, script_module_name
 from echomq.errors import InvalidOptionError, UnknownTaskError
+from echomq.serialization.codecs import Encoding
 from echomq.serialization.encryption import NO_KEYS, Keyring
 from echomq.serialization.envelope import NO_TIMEOUT_MS, Envelope, OpenedPayload, decode_envelope
 from echomq.serialization.tags import TypeRegistry
@@ -45,6 +46,7 @@ class TaskRequest(msgspec.Struct, frozen=True):
 
     definition: TaskDefinition
     envelope: Envelope
+    encoding: Encoding
     codec: ArgumentCodec
     arguments: Arguments
     timeout_ms: int | None
@@ -179,7 +181,7 @@ class TaskRegistry(Generic[Task_co]):
         timeout_ms = None if envelope.timeout_ms == NO_TIMEOUT_MS else envelope.timeout_ms or definition.timeout_ms
         max_attempts = envelope.max_attempts or definition.policy.max_attempts
         if skips_arguments is not None and skips_arguments(definition, envelope):
-            return TaskRequest(definition, envelope, codec, UNDECODED, timeout_ms, max_attempts)
+            return TaskRequest(definition, envelope, encoding, codec, UNDECODED, timeout_ms, max_attempts)
         arguments = envelope.arguments(encoding)
         # Application code can run in the constructor of a class, in a registered codec or in an upgrade.
         if check is not None and (codec.has_classes or self.types.by_name or envelope.v != definition.version):
@@ -193,7 +195,7 @@ class TaskRegistry(Generic[Task_co]):
             decoded = codec.decode_input(arguments, (envelope.workflow and envelope.workflow.inputs) or ())
         else:
             decoded = codec.decode(arguments)
-        return TaskRequest(definition, envelope, codec, decoded, timeout_ms, max_attempts)
+        return TaskRequest(definition, envelope, encoding, codec, decoded, timeout_ms, max_attempts)
 
 
 def check_import_path(option: str, value: str) -> str:

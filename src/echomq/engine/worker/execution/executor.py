@@ -47,6 +47,7 @@ from echomq._utils.event_loop import create_lazy_task
 from echomq.engine.tasks.batch import BatchItem, create_item
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.definition import TaskKind
+from echomq.engine.tasks.registry import UNDECODED
 from echomq.engine.worker.attempt.outcome import AckAction, EndAttempt, ReleaseAction, describe_timeout
 from echomq.engine.worker.attempt.state import Effect, Event, Phase, StopReason
 from echomq.engine.worker.execution.actions import ActionChooser, failure_has_callbacks
@@ -380,6 +381,8 @@ class Executor:
                 if not job.uses_task_process and self.preparer.must_report_start(job):
                     await self.preparer.report_start(job)
             if invoker.is_async:
+                if (request := job.request) is not None and request.arguments is UNDECODED:
+                    self.preparer.decode_late(job, request)
                 self._end_preparation(job)
                 self._start_timer(job)
                 job.start()
@@ -396,6 +399,8 @@ class Executor:
                 except BaseException as error:
                     self._fail_on_loop(job, await self._backend.aconclude(job, error))
                     return
+                finally:
+                    job.request = request  # Frees the arguments that were decoded late.
             else:
                 job.asyncio_task = None
                 (self._submit_to_process if job.uses_task_process else self._submit_to_thread)(job, invoker)
@@ -559,7 +564,10 @@ class Executor:
             cpu_before += called_at - read_at
         else:
             _CPU_READING.latest = (cpu_before := thread_time()), called_at
+        request = job.request
         try:
+            if request is not None and request.arguments is UNDECODED:
+                self.preparer.decode_late(job, request)
             may_interrupt = job.timeout_ms or job.is_interruptible or self._resources.ends_process
             with job.allow_interrupt() if may_interrupt else _UNINTERRUPTED:
                 with self._start_lock:
@@ -575,6 +583,7 @@ class Executor:
                 raise
             action = self.actions.for_exception(job, self._backend.conclude(job, error))
         finally:
+            job.request = request  # Frees the arguments that were decoded late.
             job.thread_id, elapsed = 0, SYSTEM_CLOCK.monotonic() - called_at
             job.cpu_time = elapsed if elapsed < _ASSUME_BUSY_S else max(thread_time() - cpu_before, 0.0)
             # An interrupt may have left a thread-local transaction half open, so later jobs must get a new thread.

@@ -12,8 +12,9 @@ An *attachment* is the state that a feature, such as a workflow or a limit, adds
 or refuse the start. *Callbacks* are application code that runs during decoding, such as a validator. A job with
 callbacks is decoded in a thread, so that it cannot block the event loop.
 
-On a job's first claim, large arguments are *forwarded* to a task process undecoded. If that process cannot decode them,
-the job is released as unstarted, and its next claim decodes and rejects it here.
+On a job's first claim, large arguments are decoded *late*: by the task process, thread or asyncio task that calls the
+function. Only the running jobs then keep such objects in memory, where the garbage collector has to scan them. If the
+arguments turn out to be invalid, the job is released as unstarted, and its next claim decodes and rejects it here.
 
 A *suspect* is a job that may have crashed a worker, and has to run alone (`isolation.py`). See "What a crash costs" in
 docs/concepts/leases.md.
@@ -35,6 +36,7 @@ from echomq._utils.errors import CorruptKeyError, MissingKeyError, SignatureMism
 from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.tasks.registry import TaskRequest
 from echomq.engine.tasks.retry import Backoff
 from echomq.engine.worker.attempt.expiry import StartDeadline
 from echomq.engine.worker.attempt.outcome import (
@@ -86,7 +88,7 @@ _PROCESS: Final = TaskKind.PROCESS
 _RETRY_DELAY_S: Final = 0.2
 _CORRUPTION_LOGS: Final = defaultdict[str, LogThrottle](partial(LogThrottle, initial=10, maximum=600))
 """Limits each queue's messages about jobs that wait for a corrupt key's repair. The intervals are in seconds."""
-_MIN_FORWARDED_BYTES: Final = 4096
+_MIN_LATE_BYTES: Final = 4096
 """Smaller arguments are cheap to decode, which rejects an invalid job without a second claim."""
 _SLOW_DECODE_S: Final = 0.1
 _MAX_ORDER_WAIT_S: Final = 1.0
@@ -147,8 +149,8 @@ class JobPreparer:
             self._features.attach_workflow_node(job, link)
         if job.token != 1 or job.job_id in self._queue.lost_handlers or (job.attachments and _delays_start(job)):
             return None
-        may_forward = opened is not None and len(opened[0].args) >= _MIN_FORWARDED_BYTES and not job.attachments
-        invoker = self._decode_on_loop(job, None, opened, may_forward=may_forward)
+        may_decode_late = opened is not None and len(opened[0].args) >= _MIN_LATE_BYTES and not job.attachments
+        invoker = self._decode_on_loop(job, None, opened, may_decode_late=may_decode_late)
         if job.request is None:
             return invoker
         if (task := job.request.definition).is_exclusive or task.kind is _PROCESS:  # Saves a call for other jobs.
@@ -351,8 +353,18 @@ class JobPreparer:
         if self._resolver.callbacks[task].in_arguments(version, data):
             raise _NeedsThreadError(task, timeout_ms)
 
-    def _can_forward(self, task: TaskDefinition, envelope: Envelope) -> bool:
-        """Return whether a task process will run the job, and this process has no use for its arguments."""
+    def decode_late(self, job: ActiveJob, request: TaskRequest) -> None:
+        """Replace a job's request, whose arguments are `UNDECODED`, with a complete one. May be called in a thread."""
+        job.lease.record_state(_RUNNING)
+        try:
+            job.request = self._resolver.decode(job.payload, None, (request.envelope, request.encoding))
+        except DecodeError:
+            raise EndAttempt(ReleaseAction()) from None
+        finally:
+            job.lease.record_state(_WAITING)
+
+    def _can_decode_late(self, task: TaskDefinition, envelope: Envelope) -> bool:
+        """Return whether nothing but the task's function needs the arguments."""
         has_secrets = task.secret_paths or envelope.secrets
         if has_secrets or task.limit or task.unique or task.batch or self._fetch.ruled_tasks:
             return False
@@ -361,7 +373,11 @@ class JobPreparer:
         limits = envelope.max_attempts, task.policy.max_attempts, self._options.max_attempts, self._options.max_crashes
         if may_expire or envelope.scheduled or 1 in limits:
             return False
-        return envelope.v <= task.version and self.uses_task_process(task)
+        if self.uses_task_process(task):
+            return envelope.v <= task.version
+        # In this process, callbacks need a thread of their own. Compression would hide the tags that reveal them.
+        is_readable = envelope.v == task.version and envelope.compression is None
+        return is_readable and not self._resolver.callbacks[task.name].in_arguments(envelope.v, envelope.args)
 
     def _decode_on_loop(
         self,
@@ -369,7 +385,7 @@ class JobPreparer:
         info: AttemptInfo | None,
         opened: OpenedPayload | None = None,
         *,
-        may_forward: bool = False,
+        may_decode_late: bool = False,
     ) -> Invoker | None:
         """Decode the payload, or return None if that would run the application's code."""
         if job.has_callbacks:
@@ -379,8 +395,8 @@ class JobPreparer:
         try:
             if job.ciphertext is not None:
                 self._check_authentic(job)
-            check, can_forward = self._require_thread_for_callbacks, self._can_forward if may_forward else None
-            job.set_request(job.request or self._resolver.decode(job.payload, check, opened, can_forward))
+            check, is_late = self._require_thread_for_callbacks, self._can_decode_late if may_decode_late else None
+            job.set_request(job.request or self._resolver.decode(job.payload, check, opened, is_late))
             return self._finish_decoding(job, info)
         except _NeedsThreadError as needs_thread:
             job.task_name, job.timeout_ms = needs_thread.args
