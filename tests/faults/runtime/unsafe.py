@@ -136,6 +136,7 @@ def report_until_alarms(ctx: Context) -> list[int]:
             signal.setitimer(signal.ITIMER_REAL, seconds)
             while True:
                 ctx.progress()
+                ctx.log("")  # Unlike most reports, this waits for the worker's reply.
 
     signal.signal(signal.SIGALRM, give_up)
     ctx.progress(0)

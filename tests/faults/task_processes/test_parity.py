@@ -16,6 +16,7 @@ import pytest
 from echomq import JobCancelledError, JobFailedError, JobHandle, JobState, Task
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, pid_in, start_worker
 from tests.support.servers import RealServer
+from tests.support.workers import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -214,7 +215,11 @@ async def test_batch_is_timed_out_cancelled_and_shut_down(server: RealServer, ta
 
         cancelled, other = await enqueue_each(tasks.watch, "ab")
         await worker.wait_for_output("watching")
-        assert [await progress_of(job) for job in (cancelled, other)] == [{"fraction": 0.25}, {"fraction": 0.75}]
+
+        async def has_reported() -> bool:
+            return [await progress_of(job) for job in (cancelled, other)] == [{"fraction": 0.25}, {"fraction": 0.75}]
+
+        await eventually(has_reported)
         await cancelled.acancel()
         assert await result_of(other) == "cancelled: None"
         with pytest.raises(JobCancelledError):

@@ -66,6 +66,7 @@ async def test_progress_is_dropped_and_output_is_kept_or_missed(kind: str, outag
                     server.execute("CONFIG", "SET", "maxmemory", "1")
                 (tmp_path / "started").unlink()
                 await poll_until((tmp_path / "reported").exists)
+                await poll_until(lambda: worker.stats.dropped_updates == (1 if outage == "stopped" else 2))
                 if outage == "stopped":
                     server.start()
                 (tmp_path / "reported").unlink()
