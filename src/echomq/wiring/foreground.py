@@ -245,7 +245,6 @@ class _Call:
 class _MemoryBackend(StepBackend):
     """A `Context` backend that works on a copy of the job's journal, and passes its output to a callback."""
 
-    _always_loads_journal = True
     stopping = False
 
     def __init__(
@@ -263,6 +262,9 @@ class _MemoryBackend(StepBackend):
         now_ms = journal.now_ms or int(SYSTEM_CLOCK.time() * 1000)
         self._clock_offset_ms = now_ms - SYSTEM_CLOCK.monotonic_ms()
         self._on_output = on_output
+
+    def _always_loads_journal(self, job: ActiveJob) -> bool:
+        return True
 
     def steps(self, job: ActiveJob) -> SyncStepRunner:
         children: Any = _ReadOnlyWorkflows(self._workflow_backend.children(self.keys, job.job_id))

@@ -12,8 +12,7 @@ import asyncio
 import logging
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -61,6 +60,8 @@ class _StepState(RecordedSteps):
     """
 
     replay: Replay | None = None
+    sync_runner: sync_steps.SyncStepRunner | None = None
+    async_runner: async_steps.AsyncStepRunner | None = None
     last_outcome: Record | None = None
     """The latest outcome that this attempt has stored."""
 
@@ -115,8 +116,6 @@ class _StepState(RecordedSteps):
 class StepBackend(ABC):
     """Creates the step runners. Subclasses decide how their requests reach the server."""
 
-    _always_loads_journal = False
-
     def __init__(self, workflow_backend: WorkflowBackend, keys: QueueKeys, backoff: Backoff) -> None:
         self._backoff = backoff
         self._workflow_backend = workflow_backend
@@ -135,19 +134,23 @@ class StepBackend(ABC):
 
     def steps(self, job: ActiveJob) -> sync_steps.SyncStepRunner:
         """Return the synchronous runner of a job's steps."""
-        children = partial(self._workflow_backend.children, self.keys, job.job_id)
-        request = partial(self.request_journal, job)
-        return sync_steps.SyncStepRunner(
-            self._replay(job), request, children, lambda: self.is_draining, lambda: self.stopping
-        )
+        if (state := self._state(job)).sync_runner is None:
+            children = partial(self._workflow_backend.children, self.keys, job.job_id)
+            request = partial(self.request_journal, job)
+            state.sync_runner = sync_steps.SyncStepRunner(
+                self._replay(job), request, children, lambda: self.is_draining, lambda: self.stopping
+            )
+        return state.sync_runner
 
     def asteps(self, job: ActiveJob) -> async_steps.AsyncStepRunner:
         """Return the asynchronous runner of a job's steps."""
-        children = partial(self._workflow_backend.achildren, self.keys, job.job_id)
-        request = partial(self.arequest_journal, job)
-        return async_steps.AsyncStepRunner(
-            self._replay(job), request, children, lambda: self.is_draining, lambda: self.stopping
-        )
+        if (state := self._state(job)).async_runner is None:
+            children = partial(self._workflow_backend.achildren, self.keys, job.job_id)
+            request = partial(self.arequest_journal, job)
+            state.async_runner = async_steps.AsyncStepRunner(
+                self._replay(job), request, children, lambda: self.is_draining, lambda: self.stopping
+            )
+        return state.async_runner
 
     def checkpoint(self, job: ActiveJob, data: bytes) -> None:
         """Replace the checkpoint, and stop a cancelled job there. A lost lease only shows in `Context.cancelled`."""
@@ -191,6 +194,8 @@ class StepBackend(ABC):
         return await self.asteps(job).conclude(error) if _uses_steps(job) else error
 
     def _state(self, job: ActiveJob) -> _StepState:
+        if (state := job.find(_StepState)) is not None:
+            return state
         with self._lock:
             if (state := job.find(_StepState)) is None:
                 job.attachments.append(state := _StepState())
@@ -230,10 +235,14 @@ class StepBackend(ABC):
                 state.replay = Replay(
                     job, backend.with_handles(types), policy, backend.middleware.transactions, change_output
                 )
-                if job.token == 1 and not self._always_loads_journal:
+                if job.token == 1 and not self._always_loads_journal(job):
                     state.replay.journal = Journal()  # A first attempt has no stored steps.
                 self._on_new_replay(state.replay)
             return state.replay
+
+    def _always_loads_journal(self, job: ActiveJob) -> bool:
+        """Return whether even a first attempt asks for the journal."""
+        return False
 
     def _on_new_replay(self, replay: Replay) -> None:  # noqa: B027 - optional
         """Adjust the state of an attempt's steps before the first one runs."""
@@ -303,17 +312,15 @@ class LocalStepBackend(StepBackend):
         reply: JournalReply = "lost"
         # A batch stores its checkpoint in each of its jobs. Any other job is its own only member.
         for member in job.members:
-            with self._track_write(member, record):
-                if record is not None and (output := member.find(OutputWriter)):
-                    # Store the output first, because a stored step never runs again to emit it.
-                    output.flush(partial(_is_stopped, member))
-                request = _after_last_outcome(member, record)
-                reply = sync_steps.request_journal(
-                    queue.sync_runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
-                )
-            if reply == "lost":
-                member.lease.reject_update()
-            self._record_journal(member, record, reply)
+            state = self._begin_request(member, record)
+            if record is not None and (output := member.find(OutputWriter)):
+                # Store the output first, because a stored step never runs again to emit it.
+                output.flush(partial(_is_stopped, member))
+            request = _after_last_outcome(state, record)
+            reply = sync_steps.request_journal(
+                queue.sync_runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
+            )
+            self._end_request(member, state, record, reply)
         return reply
 
     async def arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
@@ -321,33 +328,36 @@ class LocalStepBackend(StepBackend):
         queue = self._queue
         reply: JournalReply = "lost"
         for member in job.members:
-            with self._track_write(member, record):
-                if record is not None and (output := member.find(OutputWriter)):
-                    await output.aflush(partial(_is_stopped, member))
-                request = _after_last_outcome(member, record)
-                reply = await async_steps.request_journal(
-                    queue.runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
-                )
-            if reply == "lost":
-                member.lease.reject_update()
-            self._record_journal(member, record, reply)
+            state = self._begin_request(member, record)
+            if record is not None and (output := member.find(OutputWriter)):
+                await output.aflush(partial(_is_stopped, member))
+            request = _after_last_outcome(state, record)
+            reply = await async_steps.request_journal(
+                queue.runner, queue.keys, member, request, max_bytes=queue.max_payload_bytes
+            )
+            self._end_request(member, state, record, reply)
         return reply
 
-    @contextmanager
-    def _track_write(self, job: ActiveJob, record: NewRecord | None) -> Iterator[None]:
-        """Remember the write of a successful step until the block gets a reply.
+    def _begin_request(self, job: ActiveJob, record: NewRecord | None) -> _StepState | None:
+        """Remember the write of a successful step until `_end_request`, and return the job's steps if it has any.
 
-        If the attempt ends without a reply, `_StepState.before_ack` repeats the write. The write is noted before the
-        block starts, because a concurrent thread or asyncio task may still be in the block when the job is
-        acknowledged.
+        If the attempt ends without a reply, `_StepState.before_ack` repeats the write. The write is noted before it is
+        sent, because a concurrent thread or asyncio task may still be waiting for it when the job is acknowledged.
         """
-        if record is None or record.kind not in _SUCCESSES or not record.is_progress:
-            yield
-            return
-        pending_writes = self._state(job).pending_writes
-        pending_writes[record.name] = partial(self._store_before_ack, job, record)
-        yield
-        pending_writes.pop(record.name, None)
+        if record is None or not _is_success(record):
+            return job.find(_StepState)
+        state = self._state(job)
+        state.pending_writes[record.name] = partial(self._store_before_ack, job, record)
+        return state
+
+    def _end_request(
+        self, job: ActiveJob, state: _StepState | None, record: NewRecord | None, reply: JournalReply
+    ) -> None:
+        if state is not None and record is not None and _is_success(record):
+            state.pending_writes.pop(record.name, None)
+        if reply == "lost":
+            job.lease.reject_update()
+        self._record_journal(job, record, reply)
 
     async def _store_before_ack(self, job: ActiveJob, record: NewRecord) -> None:
         """Try once to store a record after its output. The acknowledgement that follows confirms the write."""
@@ -389,12 +399,16 @@ async def end_steps(queue: QueueResources, workflows: AsyncWorkflows, job: Activ
     return bool(journal.outstanding or journal.unsettled)
 
 
-def _after_last_outcome(job: ActiveJob, record: NewRecord | None) -> NewRecord | None:
+def _is_success(record: NewRecord) -> bool:
+    return record.is_progress and record.kind in _SUCCESSES
+
+
+def _after_last_outcome(state: _StepState | None, record: NewRecord | None) -> NewRecord | None:
     """Make the server reject this write if a failover has lost the last outcome that the attempt stored.
 
     Checking the last outcome is enough, because the earlier outcomes were replicated before it.
     """
-    if record is None or (state := job.find(_StepState)) is None:
+    if record is None or state is None:
         return record
     return replace(record, after=state.last_outcome)
 

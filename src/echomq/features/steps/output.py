@@ -54,17 +54,17 @@ class OutputOwners:
 
     def enter(self, owner: str, *, is_step: bool) -> str:
         """Begin to run a step or an item, and return the owner to pass to `leave` afterwards."""
-        outer = self._current
+        outer, is_main = self._current, self._branches.is_main
         self._apply(OutputChange("restart", owner))
         around = running.outer if (running := self._running.get(outer)) else ()
-        self._running[owner] = _Running((*around, outer), is_step, self._branches.is_main)
-        self._switch(owner)
+        self._running[owner] = _Running((*around, outer), is_step, is_main)
+        self._switch(owner, is_main=is_main)
         return outer
 
     def leave(self, owner: str, outer: str) -> None:
         """Stop running a step or an item."""
         self._running.pop(owner, None)
-        self._switch(outer)
+        self._switch(outer, is_main=self._branches.is_main)
 
     def pass_step(self) -> None:
         """Note that the caller has passed a step, so that its owner's next chunk begins a new part."""
@@ -99,10 +99,10 @@ class OutputOwners:
             return owner
         return "" if running_task() is not None and self._branches.has_context else self._main
 
-    def _switch(self, owner: str) -> None:
+    def _switch(self, owner: str, *, is_main: bool) -> None:
         # `_positions` only serves to identify this attempt. Unlike `self`, it does not keep the job alive.
         _OWNER.set((self._positions, owner))
-        if self._branches.is_main:
+        if is_main:
             self._main = owner
 
     def _find_owners(self) -> list[str]:

@@ -231,14 +231,15 @@ class Replay:
         self.check_stop()
         if isinstance(self.attempt, ActiveBatch) or self.attempt.batch is not None or not self.attempt.is_leased:
             raise InvalidTaskError(self.attempt.task_name, "steps and waits cannot be used in a batch task or a hook")
-        if self.enclosing_step and kind in _WAITS:
+        enclosing = self.enclosing_step
+        if enclosing and kind in _WAITS:
             raise self.fail(name, "waits inside another step. Call it from the task's own function")
         if kind in _WAITS and not self.branches.is_main:
             raise self._refuse(name, _CONCURRENT_WAIT)
         if self._claims.setdefault(name, claim := next(self._order)) != claim:
             raise self._refuse(name, "is used twice. Give each call its own name, such as f'charge-{item_id}'")
-        self.places[name], self._claimed_at = self._find_place(), SYSTEM_CLOCK.monotonic()
-        if (enclosing := self.enclosing_step) is not None:
+        self.places[name], self._claimed_at = self._find_place(enclosing), SYSTEM_CLOCK.monotonic()
+        if enclosing is not None:
             enclosing.nested.append(name)
             # A nested step began with its enclosing step, so `_find_later_steps` must not count it separately.
             self._claims[name] = 0
@@ -255,8 +256,8 @@ class Replay:
         finally:
             self.loops.remove(name)
 
-    def _find_place(self) -> str:
-        outer = self.output.enclosing_iteration if self.enclosing_step is None else self.enclosing_step.name
+    def _find_place(self, enclosing: RunningStep | None) -> str:
+        outer = self.output.enclosing_iteration if enclosing is None else enclosing.name
         if outer is None:
             return "" if self.branches.is_main else IN_BRANCH
         outer_place = self.places.get(outer, "")
@@ -264,11 +265,12 @@ class Replay:
 
     def declare(self, call: StepCall, *, has_options: bool) -> None:
         """Check the options of a step that has been claimed, and keep its undo if this attempt has to run it."""
-        if call.affects_undos and (self.enclosing_step or self.output.enclosing_iteration):
+        affects_undos = call.affects_undos
+        if affects_undos and (self.enclosing_step or self.output.enclosing_iteration):
             raise self._refuse(call.name, _SKIPPED_UNDO)
         if has_options and self.enclosing_step:
             raise self.fail(call.name, "is retried with the step that encloses it. Give the options to that one")
-        if call.affects_undos:
+        if affects_undos:
             self._has_undo = True
             self._check_undos_reachable(call.name)
         if self.is_undoing:
@@ -321,7 +323,7 @@ class Replay:
     def check_committed(self, name: str) -> list[Transaction]:
         """Return the caller's open transactions, or fail if a rollback could undo what is about to be recorded."""
         transactions = self._transactions.list_open()
-        if any(transaction.has_changes for transaction in transactions):
+        if transactions and any(transaction.has_changes for transaction in transactions):
             raise self.fail(name, _UNCOMMITTED)
         return transactions
 

@@ -38,7 +38,6 @@
 --@use due_time
 --@use parse_int
 --@use plan_record
---@use read_step_kind
 
 local FINISHED = { result = true, slept = true, received = true }
 
@@ -57,10 +56,11 @@ local step = {
 }
 local write, record
 if kind ~= 'checkpoint' and kind ~= 'stage' then
-  if FINISHED[read_step_kind(job_key, name)] then
+  local replaced_kind
+  write, record, replaced_kind = plan_record(job_key, 'step', name, step)
+  if FINISHED[replaced_kind] then
     return { 'finished' }
   end
-  write, record = plan_record(job_key, 'step', name, step)
 elseif #data <= 98304 then -- Leaves room to encrypt the 64 KiB that clients allow.
   write = function()
     redis.call('HSET', job_key, kind, data)

@@ -55,10 +55,6 @@ class IpcContextBackend(StepBackend):
     With `item`, the backend is for that call of a `HookRequest`.
     """
 
-    # Ask for the journal even on a first attempt, when it is empty. The request is how the worker learns that the job
-    # has steps, which delay a cancellation.
-    _always_loads_journal = True
-
     def __init__(
         self,
         run_id: int,
@@ -136,6 +132,11 @@ class IpcContextBackend(StepBackend):
     async def arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
         """Store a record, or load the journal if given None."""
         return self.request_journal(job, record)
+
+    def _always_loads_journal(self, job: ActiveJob) -> bool:
+        # With `executor="process"`, the request is how the worker learns that the job has steps, which delay a
+        # cancellation. For any other job, the worker reads `SharedFlag.IS_IN_STEP`.
+        return job.is_process_task
 
     def _on_new_replay(self, replay: Replay) -> None:
         replay.branches.running = _RunningSteps(self._flags)

@@ -16,25 +16,25 @@
 --   - If the step stands for work, unlike a sleep or a wait, the job can no longer expire and be left half done.
 --@use load_attempt
 --@use set_wait
---@use read_step_kind
 --@use read_key
 local WORK_KINDS = { result = true, cursor = true, keys = true, workflow = true }
 
 local function load_step_writer(base, active_key, id, token, after)
   local job_key = base .. 'job:' .. id
-  local job, status, rejection = load_attempt(job_key, token, 'group', 'unspent')
+  local after_kind, after_name = string.match(after or '', '^(%l*) ?(.*)$')
+  local after_field = 'step:' .. after_name
+  local job, status, rejection = load_attempt(job_key, token, 'group', 'unspent', 'no_expiry', after_field)
   if not job then
     return nil, status == 'broken' and rejection or { status }
   end
-  local ready_key = job.group and base .. 'g:' .. job.group .. ':pending' or base .. 'pending'
-  if not read_key('ZSCORE', active_key, id) and not read_key('ZSCORE', ready_key, id) then
-    return nil, { 'stale' }
-  end
-  if after and after ~= '' then
-    local kind, name = string.match(after, '^(%l*) ?(.*)$')
-    if read_step_kind(job_key, name) ~= kind then
-      return nil, { 'missing' }
+  if not read_key('ZSCORE', active_key, id) then
+    local ready_key = job.group and base .. 'g:' .. job.group .. ':pending' or base .. 'pending'
+    if not read_key('ZSCORE', ready_key, id) then
+      return nil, { 'stale' }
     end
+  end
+  if (after or '') ~= '' and string.match(job[after_field] or '', '^%d+ (%l+) ') ~= after_kind then
+    return nil, { 'missing' }
   end
   return function(kind, is_progress)
     set_wait(job_key) -- Clears the reason why the job last waited.
@@ -48,14 +48,13 @@ local function load_step_writer(base, active_key, id, token, after)
         redis.call('HSET', job_key, 'unspent', format_int(earlier_attempts))
       end
     end
-    if is_progress then
+    if is_progress and kind == 'checkpoint' then
       redis.call('HDEL', job_key, 'crashes', 'known_crashes')
+    elseif is_progress then
+      redis.call('HDEL', job_key, 'crashes', 'known_crashes', 'rate_limits')
     end
-    if is_progress and kind ~= 'checkpoint' then
-      redis.call('HDEL', job_key, 'rate_limits')
-    end
-    if is_progress and WORK_KINDS[kind] then
-      redis.call('HSET', job_key, 'no_expiry', 1)
+    if is_progress and WORK_KINDS[kind] and not job.no_expiry then
+      redis.call('HSET', job_key, 'no_expiry', '1')
     end
   end
 end

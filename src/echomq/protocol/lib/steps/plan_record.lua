@@ -13,9 +13,10 @@
 -- `<count> <bytes>` for the whole family. Signals use `signal:<name>` and `signals`. A replaced record keeps its
 -- number.
 --
--- Returns a function that writes the record, and the record's text without its value. Returns nil if the family would
--- exceed 2000 records or `max_bytes`. A value of up to 256 bytes is exempt from `max_bytes`, so that a job can always
--- wait or continue.
+-- Returns a function that writes the record, the record's text without its value, and the kind of the record that it
+-- would replace. The first two are nil if the family would exceed 2000 records or `max_bytes`. A value of up to 256
+-- bytes is exempt from `max_bytes`, so that a job can always wait or continue.
+--@use format_int
 --@use now_ms
 local function plan_record(job_key, family, name, record)
   local field, totals_field, value, now = family .. ':' .. name, family .. 's', record.value, record.at or now_ms()
@@ -25,25 +26,19 @@ local function plan_record(job_key, family, name, record)
   count = (tonumber(count) or 0) + (number and 0 or 1)
   bytes = math.max((tonumber(bytes) or 0) - (number and #previous - value_at + 1 or 0), 0) + #value
   if count > 2000 or (bytes > (record.max_bytes or 1048576) and #value > 256) then
-    return nil
+    return nil, nil, kind
   end
   if kind == record.kind and string.sub(previous, value_at) == value then
     saved_at = now -- A repeated request takes no time.
   end
   local duration = number and (tonumber(earlier) or 0) + now - saved_at or record.duration or 0
-  local header = string.format(
-    '%s %s %.0f %.0f%s ',
-    number or count,
-    record.kind,
-    now,
-    record.due or 0,
-    duration > 0 and string.format('+%.0f', duration) or ''
-  )
-  return function()
-    redis.call('HSET', job_key, field, header .. value, totals_field, string.format('%.0f %.0f', count, bytes))
+  local due = format_int(record.due or 0) .. (duration > 0 and '+' .. format_int(duration) or '')
+  local header = (number or format_int(count)) .. ' ' .. record.kind .. ' ' .. format_int(now) .. ' ' .. due .. ' '
+  local function write()
+    redis.call('HSET', job_key, field, header .. value, totals_field, format_int(count) .. ' ' .. format_int(bytes))
     if (record.place or '') ~= '' then
       redis.call('HSET', job_key, 'place:' .. name, record.place)
     end
-  end,
-    header
+  end
+  return write, header, kind
 end
