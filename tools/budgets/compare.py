@@ -47,7 +47,7 @@ class Comparison:
     def __str__(self) -> str:
         change = f"{self.cost / self.budget - 1:+.1%}" if self.budget else ""
         figures = f"{self.cost:10,.1f}   budget {self.budget:10,.1f} {change:>7}"
-        return f"{self.scenario:14}{self.metric:15}{figures}  {self.verdict.value}".rstrip()
+        return f"{self.scenario:18}{self.metric:15}{figures}  {self.verdict.value}".rstrip()
 
 
 def compare(costs: Costs, budgets: Costs, *, with_instructions: bool) -> list[Comparison]:

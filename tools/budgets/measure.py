@@ -298,6 +298,7 @@ def measure_scenario(url: str, client: RawConnection, meter: Meter, scenario: st
     with (
         closing(stepper.loop),
         patch("time.monotonic", lambda: stepper.now_s),
+        patch("echomq.engine.worker.execution.progress.MERGE_INTERVAL_S", TIMEOUT_S),  # It passes in real time.
         patch("echomq.wiring.worker.locate_app", lambda _: f"{process_task.__name__}:app"),
         use_sources(time, random.Random(0)),
         EchoMQ(url, connection=connection, environ={}) as app,

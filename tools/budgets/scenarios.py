@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
 
-from echomq import Backoff
+from echomq import Backoff, Context
 
 LANES = 10
 ROWS = [
@@ -79,6 +79,30 @@ def _return_rows(order_id: int) -> list[dict[str, Any]]:
     return ROWS
 
 
+def _report(ctx: Context, order_id: int) -> None:
+    for page in range(10):
+        ctx.progress(page / 10, "rendering")
+
+
+async def _report_async(ctx: Context, order_id: int) -> None:
+    for page in range(10):
+        await ctx.aprogress(page / 10, "rendering")
+
+
+def _charge(order_id: int) -> dict[str, int]:
+    return {"charge": order_id}
+
+
+def _run_steps(ctx: Context, order_id: int) -> None:
+    for part in range(5):
+        ctx.step(f"charge-{part}", _charge, order_id)
+
+
+async def _run_steps_async(ctx: Context, order_id: int) -> None:
+    for part in range(5):
+        await ctx.astep(f"charge-{part}", _charge, order_id)
+
+
 def _fail(order_id: int) -> None:
     raise ValueError(f"Order {order_id} has no address")
 
@@ -92,6 +116,11 @@ SCENARIOS = {
     "removal": Scenario(_fail, task_options={"max_attempts": 1}, flow=Flow.REMOVAL, jobs=50, samples=4),
     "backlog": Scenario(_return_nothing_async, flow=Flow.BACKLOG, jobs=500, samples=4),
     "process": Scenario(_return_nothing, in_process=True, delays_acks=True),
+    "progress": Scenario(_report_async, flow=Flow.BACKLOG, jobs=200, samples=4),
+    "progress-process": Scenario(_report, in_process=True, delays_acks=True, samples=4),
+    "steps": Scenario(_run_steps_async, flow=Flow.BACKLOG, jobs=50, samples=4),
+    "steps-thread": Scenario(_run_steps, delays_acks=True, samples=4),
+    "steps-process": Scenario(_run_steps, in_process=True, delays_acks=True, samples=4),
     "rows": Scenario(_take_rows, lambda _: (ROWS,), delays_acks=True, counts_decodes=True, samples=4),
     "rows-process": Scenario(
         _take_rows, lambda _: (ROWS,), in_process=True, delays_acks=True, counts_decodes=True, samples=4
