@@ -33,8 +33,9 @@
 #   make dist          build and check the sdist and the wheel in dist/ (MODULE=no for the pure wheel)
 #   make generate      regenerate the sync client and the generated documentation
 #   make budgets       check that the cost of a job or an idle worker has not risen (needs valgrind; ARGS=--help)
-#   make bench         run the benchmarks, and update the comparison in docs/benchmarks.md
-#   make bench-page    only redraw that page's charts and tables from bench/results.json
+#   make bench         compare echomq with other queues, time every feature, and update docs/benchmarks.md
+#   make bench-page    only redraw that page's charts and tables from the results saved in bench/
+#   make bench-others  run the remaining scripts in bench/, which only print their results
 #   make clean         delete the environment and everything that was built
 #   make help          print this list
 
@@ -71,7 +72,7 @@ CORES := $(shell getconf _NPROCESSORS_ONLN)
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* $(CORES))
 
-.PHONY: demo test test-fast test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-torch test-lowest test-oldest-python test-windows test-upgrade test-all test-long simulate chaos soak soak-page fuzz coverage docs dist generate budgets bench bench-page clean help
+.PHONY: demo test test-fast test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-torch test-lowest test-oldest-python test-windows test-upgrade test-all test-long simulate chaos soak soak-page fuzz coverage docs dist generate budgets bench bench-page bench-others clean help
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -245,9 +246,12 @@ budgets: $(DEV)
 	$(BIN)/python -m tools.budgets $(ARGS)
 
 bench: $(DEV) $(VENV)/group-bench
-	$(BIN)/python bench/worker.py --json --save bench/results.json $(ARGS)
+	$(BIN)/python bench/worker.py --save bench/results.json $(ARGS)
+	$(BIN)/python bench/features.py --save bench/features.json
 	$(MAKE) bench-page
-	for file in $(filter-out bench/worker.py,$(wildcard bench/*.py)); do $(BIN)/python $$file --json || exit 1; done
+
+bench-others: $(DEV) $(VENV)/group-bench
+	for file in $(filter-out bench/worker.py bench/features.py,$(wildcard bench/*.py)); do $(BIN)/python $$file --json || exit 1; done
 
 bench-page: $(VENV)/group-bench
 	cd bench && $(abspath $(BIN))/python -m comparison.page

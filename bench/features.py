@@ -44,7 +44,8 @@ def main() -> None:
     report = Report(describe_machine(), datetime.datetime.now(datetime.UTC).date().isoformat(), [])
     started = time.monotonic()
     for row in Run(installations, options.rounds, options.seconds, options.against).measure(cases):
-        print(f"{time.monotonic() - started:4.0f} s  {row.title}: {row.cost:.2f} {row.unit}", file=sys.stderr)
+        outcome = row.error or f"{row.cost:.2f} {row.unit}"
+        print(f"{time.monotonic() - started:4.0f} s  {row.title}: {outcome}", file=sys.stderr)
         report.rows.append(row)
     print(terminal_table(report.rows))
     if options.json:
@@ -55,9 +56,10 @@ def main() -> None:
 
 
 def _save(report: Report, path: Path) -> None:
-    """Keep the file's rows of the cases that did not run."""
+    """Keep the file's rows of the cases that did not run, if they are from the same day and machine."""
     titles, names = {row.title for row in report.rows}, {case.name for case in CASES}
-    old = Report.load(path).rows if path.exists() else []
+    saved = Report.load(path) if path.exists() else report
+    old = saved.rows if (saved.machine, saved.date) == (report.machine, report.date) else []
     kept = [row for row in old if row.name in names and row.title not in titles and not row.error]
     path.write_text(replace(report, rows=report.rows + kept).to_json("\n") + "\n", "utf-8")
 

@@ -1,8 +1,9 @@
-"""Generate the charts and tables of docs/benchmarks.md, the README's figures and the capacity plan from results.json.
+"""Generate the charts and tables of docs/benchmarks.md, the README's figures and the capacity plan.
 
     cd bench && python -m comparison.page [--check]
 
-Replaces the text between `<!-- generated: NAME -->` and `<!-- end -->`. `--check` only reports outdated text.
+Reads results.json and features.json, and replaces the text between `<!-- generated: NAME -->` and `<!-- end -->`.
+`--check` only reports outdated text.
 """
 
 import re
@@ -13,6 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from costs.page import cost_headline, cost_table
+from costs.report import Report
+
 from comparison.capacity import capacity_blocks
 from comparison.markdown import number, table
 from comparison.queues import QUEUES
@@ -21,10 +25,12 @@ from comparison.scenarios import GROUPS, SCENARIOS
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "bench" / "results.json"
+COSTS = ROOT / "bench" / "features.json"
 PAGES = (ROOT / "docs" / "benchmarks.md", ROOT / "README.md", ROOT / "docs" / "reference" / "capacity.md")
 CHARTS = "images/benchmarks"
 BLOCK = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 MIN_ROUNDS = 3
+PROVISIONAL = "\n\n**These figures are provisional.**"
 MIN_LEAD = 1.2  # Smaller leads often vanish in another run, even if the ranges of this one do not overlap.
 MIN_RATE_SHARE = 0.9
 OWN_COLOR, PEER_COLOR, TEXT_COLOR = "#2563eb", "#9ca3af", "#1f2937"
@@ -111,10 +117,13 @@ PUBLISHED = [name for name in GROUPS["published"] if name != "capacity"]
 
 def main() -> None:
     """Update or check the pages."""
-    results, is_check = Results.load(RESULTS), "--check" in sys.argv
+    results, costs, is_check = Results.load(RESULTS), Report.load(COSTS), "--check" in sys.argv
+    warning = PROVISIONAL if _has_few_rounds(results) else ""
+    cost_warning = PROVISIONAL if any(row.rounds < MIN_ROUNDS for row in costs.rows if not row.error) else ""
     blocks = {
-        "summary": _summary(results),
-        "throughput": _throughput(results),
+        "summary": _summary(results) + warning,
+        "throughput": f"{_throughput(results)}\n\n{cost_headline(costs)}{warning or cost_warning}",
+        "costs": cost_table(costs) + cost_warning,
         "targets": table(("Measurement", "Compared with", "Target", "echomq", "Result"), _targets(results)),
         "overhead": _overhead(results),
         "losses": table(("Scenario", "Configuration", "echomq", "Ahead of it"), _losses(results)),
@@ -129,7 +138,7 @@ def main() -> None:
         if not is_check:
             path.write_text(new, "utf-8")
         elif new != old:
-            sys.exit(f"{path.name} does not match {RESULTS.name}; run `make bench-page`")
+            sys.exit(f"{path.name} does not match the saved results; run `make bench-page`")
     for name in CHARTED:
         if not is_check and results.rows(name):
             _draw(results, name)
@@ -141,8 +150,8 @@ def _summary(results: Results) -> str:
     for name, metric, heading in SUMMARY:
         rows = _all_rows(results, name)
         lines.append((heading, *(_summary_cell(row, rows, metric) for row in rows)))
-    legend = "**Bold marks where echomq loses**, with its ratio to the better of the other two."
-    return _real_work_table(results, legend, lines)
+    legend = "\n**Bold marks where echomq loses**, with its ratio to the better of the other two."
+    return _real_work_table(results, "Measurement", legend, lines)
 
 
 def _throughput(results: Results) -> str:
@@ -152,7 +161,7 @@ def _throughput(results: Results) -> str:
         for name, metric, heading in SUMMARY
         if metric is _RATE
     ]
-    return _real_work_table(results, "These are native tasks, in jobs per second. Higher is better.", lines)
+    return _real_work_table(results, "Jobs per second", "", lines)
 
 
 def _all_rows(results: Results, name: str) -> list[Row]:
@@ -162,21 +171,19 @@ def _all_rows(results: Results, name: str) -> list[Row]:
     return rows
 
 
-def _real_work_table(results: Results, legend: str, lines: Iterable[Iterable[str]]) -> str:
+def _real_work_table(results: Results, heading: str, legend: str, lines: Iterable[Iterable[str]]) -> str:
     peers = [QUEUES[row.setup.queue].title for row in results.rows("highlight") if row.is_peer]
-    text = (
-        f"Real work on {results.machine['cpu'].partition(' (')[0]}, with each queue's default worker command.\n"
-        f"{legend}\n\n"
-    ) + table(("Measurement", "echomq", *peers), lines, is_numeric=True)
-    is_provisional = any(
+    text = f"Native tasks on {results.machine['cpu'].partition(' (')[0]}, with default worker commands.{legend}\n\n"
+    return text + table((heading, "echomq", *peers), lines, is_numeric=True)
+
+
+def _has_few_rounds(results: Results) -> bool:
+    return any(
         len(samples) < min(MIN_ROUNDS, SCENARIOS[name].rounds)
         for name in PUBLISHED
         for row in results.rows(name)
         for samples in row.samples.values()
     )
-    if is_provisional:
-        text += "\n\n**These figures are provisional: they come from a trial run.**"
-    return text
 
 
 def _summary_cell(row: Row, rows: list[Row], metric: Metric) -> str:

@@ -21,7 +21,7 @@ class Case:
     """One kind of work on one input.
 
     Attributes:
-        name: The name of its row.
+        name: The name of its rows. Cases with the same name must do the same work.
         work: The function in `costs.apps` that declares the work.
         group: Cases of one group share a server, a producer and a worker, whose application has all of their tasks.
         value: The argument or the result.
@@ -76,7 +76,7 @@ def _call(name: str, work: str, group: str, **fields: Any) -> Case:
 
 def _empty_jobs() -> Iterator[Case]:
     yield EMPTY
-    yield replace(EMPTY, name="empty job, against Celery", executors=(PROCESS,), peers=("celery",), target=0.25)
+    yield replace(EMPTY, executors=(PROCESS,), peers=("celery",), target=0.25)
     steady = Case("server at 200 jobs a second", "steady", "steady", size=200, workers=4, metric="server")
     yield replace(steady, peers=("dramatiq",), target=1.2, executors=BOTH, min_count=200)
 
@@ -182,8 +182,7 @@ def _operations() -> Iterator[Case]:
         ("dashboard: dead jobs", "page", {"path": "/queues/failing?state=dead"}),
     )
     for name, work, options in views:
-        small = _call("100 small jobs", work, "small jobs", value=TEN_DICTS, size=100, options=options)
-        small = replace(small, name=f"{name}, 100 small jobs")
+        small = _call(f"{name}, 100 small jobs", work, "small jobs", value=TEN_DICTS, size=100, options=options)
         grown = replace(small, reference=small, target=1.5)
         yield replace(grown, name=f"{name}, 20,000 small jobs", group="many jobs", size=20_000)
         if work != "search":  # A search returns whole arguments.

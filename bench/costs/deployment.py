@@ -23,6 +23,7 @@ from tests.support.servers import valkey_server
 SLOTS = 100_000
 TIMEOUT_S = 120
 QUIET_S = 0.02
+SERVER_POLL_S = 0.05  # The server's time for these polls counts as part of the jobs.
 
 
 @dataclass(frozen=True)
@@ -125,9 +126,15 @@ class Deployment(ExitStack):
             raise MeasurementError(f"the producer failed or hung\n{log[-1500:]}")
 
     def _wait_for_jobs(self, count: int) -> None:
-        for worker in self._workers[:1]:
-            worker.wait_for(lambda: self._times[count - 1] and all(self._times[:count]), "run every job", TIMEOUT_S)
-            worker.wait_for(lambda: not self._queue.unfinished(self._server.client), "acknowledge every job", TIMEOUT_S)
+        def are_done() -> object:
+            return self._times[count - 1] and all(self._times[:count])
+
+        def are_acknowledged() -> bool:
+            return not self._queue.unfinished(self._server.client)
+
+        if self._workers:
+            self._workers[0].wait_for(are_done, "run every job", TIMEOUT_S)
+            self._workers[0].wait_for(are_acknowledged, "acknowledge every job", TIMEOUT_S, SERVER_POLL_S)
 
     def _wait_until_quiet(self) -> list[psutil.Process]:
         """Wait until no process of the workers is still starting, and return them all."""
@@ -139,8 +146,8 @@ class Deployment(ExitStack):
             is_running = any(process.status() == psutil.STATUS_RUNNING for process in processes)
             return not is_running and self._cpu_ms(processes)["worker"] - before < 1000 * QUIET_S / 5
 
-        for worker in self._workers[:1]:
-            worker.wait_for(is_quiet, "become idle", TIMEOUT_S, 0)
+        if self._workers:
+            self._workers[0].wait_for(is_quiet, "become idle", TIMEOUT_S, 0)
         return self._worker_processes()
 
     def _worker_processes(self) -> list[psutil.Process]:

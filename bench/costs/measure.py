@@ -15,7 +15,7 @@ from costs.deployment import Deployment, System
 from costs.report import Row
 
 MAX_COUNT = 2_000
-MAX_WARM_UPS = 12
+MAX_WARM_UPS = 30  # A worker may add its task processes one round at a time.
 IDLE_S = 15
 SLOW_ROUND_MS = 2_000  # A round that takes this long is precise enough alone.
 
@@ -137,6 +137,7 @@ class Run:
                 target=case.target,
                 peers=peers,
                 parts=parts,
+                rounds=self.rounds,
             )
 
 

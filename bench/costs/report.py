@@ -1,4 +1,4 @@
-"""The rows of a run: their file format, and their table."""
+"""The rows of a run: their file format, and their table for the terminal."""
 
 import json
 from collections.abc import Iterable
@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Self
 
-from comparison.markdown import table
+from comparison.markdown import number
 
 
 @dataclass(frozen=True)
@@ -24,6 +24,7 @@ class Row:
         target: The highest ratio that we aim for.
         peers: The cost in each other queue that has the feature.
         parts: The CPU time of the producer, the worker and the server, and the number of commands.
+        rounds: The number of samples that each median is taken of.
         error: Why the case could not be measured.
     """
 
@@ -37,6 +38,7 @@ class Row:
     target: float = 1
     peers: dict[str, float] = field(default_factory=dict)
     parts: dict[str, float] = field(default_factory=dict)
+    rounds: int = 0
     error: str | None = None
 
     @property
@@ -82,29 +84,13 @@ def terminal_table(rows: Iterable[Row]) -> str:
     for row in worst_first(rows):
         figures = (row.ratio / row.target, row.ratio, row.target, row.cost, row.before)
         figures += (row.peers.get("Dramatiq"), row.peers.get("Celery"), *map(row.parts.get, parts), row.reference)
-        cells = ("" if row.error else _figure(figure) for figure in figures)
+        cells = ("" if row.error or figure is None else number(figure) for figure in figures)
         lines.append((row.title, *cells, row.error or row.compared_with))
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     return "\n".join(
         "  ".join((title.ljust(widths[0]), *map(str.rjust, cells, widths[1:]), remark)).rstrip()
         for title, *cells, remark in lines
     )
-
-
-def markdown_table(rows: Iterable[Row]) -> str:
-    """Format the table of the benchmarks page. Ratios that miss their target are bold."""
-
-    def cells(row: Row) -> tuple[str, ...]:
-        if row.error:
-            return row.title, "", f"No result: {row.error}", "", "", ""
-        ratio = _figure(row.ratio) if row.ratio <= row.target else f"**{_figure(row.ratio)}**"
-        return row.title, _figure(row.cost), row.compared_with, _figure(row.reference), ratio, f"{row.target:g}"
-
-    return table(("Work", "echomq", "Compared with", "Its cost", "Ratio", "Target"), map(cells, worst_first(rows)))
-
-
-def _figure(value: float | None) -> str:
-    return "" if value is None else f"{value:,.{0 if value >= 99.95 else 1 if value >= 9.995 else 2}f}"
 
 
 def _rounded(value: object) -> object:

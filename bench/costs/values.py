@@ -136,8 +136,13 @@ DATACLASSES = Value(
     lambda items: [RowClass(**item) for item in items],
 )
 DOCUMENT = Value("a document of 1,365 nodes", lambda: _document(5), dict[str, Any])
+NESTED_DICTS = Value(
+    f"{ROWS:,} dicts with a list each",
+    lambda: [{**row, "email": None, "tags": ["new", "retail"][: row["id"] % 3]} for row in _rows(ROWS)],
+    list[dict[str, Any]],
+)
 DATETIMES, UUIDS = _datetimes(ROWS), _uuids(ROWS)
-TEXT = Value("200 kB of text", lambda: _text(3_600), str)
+TEXT = Value("200 kB of text", lambda: _text(3_200), str)
 IDS = Value("20,000 ids", lambda: list(range(10**6, 10**6 + 20_000)), list[int])
 SMALL_SHAPES = (Value("a document of 5 nodes", lambda: _document(1), dict[str, Any]), _datetimes(10), _uuids(10))
-LARGE_SHAPES = (DOCUMENT, DATETIMES, UUIDS, TEXT, IDS)
+LARGE_SHAPES = (NESTED_DICTS, DOCUMENT, DATETIMES, UUIDS, TEXT, IDS)

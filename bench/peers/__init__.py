@@ -7,6 +7,5 @@ its task and defines:
 - `send_many(payloads)`, if the queue has a bulk API.
 - `senders`, if it has lanes: a function like `send` for each lane.
 
-The modules `*_workflows` belong to `bench/workflows.py`. The modules `*_models` and `embedding` belong to
-`bench/models.py`.
+The modules `*_models` and `embedding` belong to `bench/models.py`.
 """
