@@ -128,11 +128,14 @@ def use_alarm() -> str:
 
 @app.task(max_attempts=1)
 def report_until_alarms(ctx: Context) -> list[int]:
+    class Alarm(BaseException):
+        """`ctx.log` would take an `Exception` for a failure to convert its line."""
+
     def give_up(*_: object) -> None:
-        raise ZeroDivisionError
+        raise Alarm
 
     def report_until_alarm(seconds: float) -> None:
-        with suppress(ZeroDivisionError):
+        with suppress(Alarm):
             signal.setitimer(signal.ITIMER_REAL, seconds)
             while True:
                 ctx.progress()
