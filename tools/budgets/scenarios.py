@@ -10,9 +10,9 @@ from echomq import Backoff, Context
 LANES = 10
 ROWS = [
     {"id": row, "name": f"Customer {row}", "email": f"customer{row}@example.com", "total": row * 1.25, "paid": True}
-    for row in range(2000)
+    for row in range(250)
 ]
-"""About 190 kB as JSON."""
+"""25 kB as JSON. A socket would split a larger value into a varying number of reads."""
 
 
 class Flow(Enum):
