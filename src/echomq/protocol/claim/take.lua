@@ -65,7 +65,8 @@ local base = base_key
 --   throttle      its rate limit and timed pause, if it has either (see load_throttle)
 --   lane_limits   the rate limits, timed pauses and default limits of its lanes, if it has any (see load_lane_limits)
 --   ruled_tasks   the tasks that operators have paused or limited, which are only passed on to the caller
---   is_plain      whether it has no wake-ups, state from earlier claims, lane limits or timers, so that none are read
+--   has_timers    whether it has delayed jobs, schedules or a timekeeper
+--   is_plain      whether it has no wake-ups, state from earlier claims or lane limits, so that none are read
 local function read_queue()
   -- Most queues have none of these keys, so one command rules them all out.
   local optional_keys = redis.call(
@@ -101,7 +102,12 @@ local function read_queue()
     throttle = load_queue_throttle(base, rate, paused_until, now)
     room = throttle and math.min(room, throttle.left) or room
   end
-  local is_plain, lane_limits = optional_keys == (has_meta and 1 or 0), nil
+  -- Many queues only have timers, such as one nightly schedule, and their claims are still plain.
+  local other_keys, timer_keys = optional_keys - (has_meta and 1 or 0), 0
+  if other_keys > 0 then
+    timer_keys = redis.call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch')
+  end
+  local is_plain, lane_limits = other_keys == timer_keys, nil
   if not is_plain then
     --@use load_lane_limits
     read_key('LLEN', wake_key) -- type check
@@ -113,6 +119,7 @@ local function read_queue()
     throttle = throttle,
     lane_limits = lane_limits,
     ruled_tasks = ruled_tasks,
+    has_timers = timer_keys > 0,
     is_plain = is_plain,
   }
 end

@@ -17,13 +17,10 @@ local function read_timers(base, request, queue, will_lease)
   if will_lease then
     due_ms = math.min(due_ms, now + request.lease_ms)
   end
-  -- `schedule` has delayed jobs, and `schedules` and `repeat` recurring jobs. A plain queue has none of these keys.
-  if
-    queue.is_plain
-    or redis.call('EXISTS', base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch') == 0
-  then
+  if not queue.has_timers then
     return { due_ms = due_ms }
   end
+  -- `schedule` has delayed jobs, and `schedules` and `repeat` recurring jobs.
   due_ms = math.min(due_ms, tonumber(read_key('ZRANGE', base .. 'schedule', '0', '0', 'WITHSCORES')[2] or math.huge))
   for _, name in ipairs({ 'schedules', 'repeat' }) do
     local found = read_key('ZRANGE', base .. name, now - 60000, 'inf', 'BYSCORE', 'LIMIT', '0', '1', 'WITHSCORES')
