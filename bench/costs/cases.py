@@ -74,6 +74,10 @@ def _call(name: str, work: str, group: str, **fields: Any) -> Case:
     return Case(name, work, group, **{"executors": ("",), "app": "own_calls", "workers": 0, "min_count": 1, **fields})
 
 
+def _plain_job(value: Value) -> Case:
+    return Case(f"a plain job with {value.title}", "argument", "argument", value)
+
+
 def _empty_jobs() -> Iterator[Case]:
     yield EMPTY
     yield replace(EMPTY, executors=(PROCESS,), peers=("celery",), target=0.25)
@@ -122,7 +126,7 @@ def _job_options() -> Iterator[Case]:
     for lanes in (10, 1_000):
         yield _feature(f"{lanes:,} lanes", "in_lanes", size=lanes, group="lanes", min_count=1_000)
     for value in (TEN_DICTS, DICTS):
-        plain = Case(f"the same job with {value.title}", "argument", "argument", value)
+        plain = _plain_job(value)
         keys = {"encryption_keys": ["01" * 32, "hash:" + "02" * 32]}
         extra = replace(plain, reference=plain, target=1.5)
         yield replace(extra, name=f"encryption: {value.title}", group="encryption", settings=keys)
@@ -133,15 +137,10 @@ def _job_options() -> Iterator[Case]:
 
 
 def _limits() -> Iterator[Case]:
-    for keys in (50, 1_000):
+    for keys, executors in ((50, BOTH), (1_000, (THREAD,))):
         for name, limit in (("limit", {"concurrency": 2}), ("ordered limit", {"ordered": True})):
-            fields = {
-                "size": keys,
-                "options": limit,
-                "min_count": 1_000,
-                "executors": BOTH if keys == 50 else (THREAD,),
-            }
-            yield _feature(f"{name} with {keys:,} keys", "keyed", **fields)
+            case = _feature(f"{name} with {keys:,} keys", "keyed", size=keys, options=limit, min_count=1_000)
+            yield replace(case, executors=executors)
     yield _feature("queue's concurrency limit", "queue_limited", options={"concurrency": 5})
     yield _feature("queue's rate limit", "queue_limited", options={"rate": "100000/s burst 1000"})
     yield _feature("backlog limit", "queue_limited", options={"max_backlog": 1_000_000})
@@ -188,11 +187,7 @@ def _operations() -> Iterator[Case]:
         if work != "search":  # A search returns whole arguments.
             yield replace(grown, name=f"{name}, 100 jobs of 230 kB", group="large jobs", value=values.LISTED_DICTS)
     for value in (TEN_DICTS, DICTS):
-        per_job = {
-            "value": value,
-            "reference": Case(f"running a job with {value.title}", "argument", "argument", value),
-        }
-        per_job |= {"target": 1, "min_count": 50}
+        per_job = {"value": value, "reference": _plain_job(value), "target": 1, "min_count": 50}
         yield _call(f"search by argument, per job: {value.title}", "scan", "bulk", **per_job)
         yield _call(f"bulk cancel, per job: {value.title}", "bulk_cancel", "bulk", **per_job)
     yield _call("app.schedule()", "add_schedule", "bulk", reference=EMPTY, target=2.5)
@@ -206,18 +201,14 @@ def _idle_workers() -> Iterator[Case]:
 
 
 CASES = [
-    case
-    for cases in (
-        _empty_jobs,
-        _values,
-        _interfaces,
-        _job_options,
-        _limits,
-        _inside_jobs,
-        _workflows,
-        _operations,
-        _idle_workers,
-    )
-    for case in cases()
+    *_empty_jobs(),
+    *_values(),
+    *_interfaces(),
+    *_job_options(),
+    *_limits(),
+    *_inside_jobs(),
+    *_workflows(),
+    *_operations(),
+    *_idle_workers(),
 ]
 BY_NAME = {each.name: each for case in CASES for each in (case, case.reference) if isinstance(each, Case)}

@@ -16,6 +16,7 @@ from costs.report import Row
 
 MAX_COUNT = 2_000
 MAX_WARM_UPS = 30  # A worker may add its task processes one round at a time.
+IDLE_WARM_UP_S = 8  # A new worker declares its tasks and schedules, and confirms them once after about 5 s.
 IDLE_S = 15
 SLOW_ROUND_MS = 2_000  # A round that takes this long is precise enough alone.
 
@@ -150,7 +151,7 @@ def _reference(case: Case, executor: str) -> Side:
 
 
 def _sample_idle(deployment: Deployment, case: Case) -> Sample:
-    deployment.sample(case, 2)  # The worker declares its tasks and schedules first.
+    deployment.sample(case, IDLE_WARM_UP_S)
     if sample := deployment.sample(case, IDLE_S):
         return sample
     raise MeasurementError("the idle worker started or stopped a process")

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import dramatiq
@@ -66,10 +66,15 @@ def on_commit(case: Case) -> Work:
     return shared.in_transaction(case, lambda *arguments: transaction.on_commit(partial(actor.send, *arguments)))
 
 
-def drained(case: Case) -> Work:
-    work = argument(case)
-    worker = dramatiq.Worker(broker, worker_timeout=100)  # As in Dramatiq's guide to unit tests.
+@cache
+def _test_worker() -> dramatiq.Worker:
+    worker = dramatiq.Worker(broker, worker_timeout=100)
     worker.start()
+    return worker
+
+
+def drained(case: Case) -> Work:
+    work, worker = argument(case), _test_worker()
 
     def join(_: object) -> None:
         broker.join("default")
