@@ -6,7 +6,7 @@ detour for the usual annotations: `Model`, `list[Model]` and `dict[str, Model]`,
 """
 
 import typing
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import NoneType, UnionType
 from typing import Any, Self
 
@@ -14,6 +14,9 @@ import msgspec
 
 from echomq.serialization.models import ModelFields, forget_unset, is_pydantic_model, load_list, to_json
 from echomq.serialization.post_init import contains_post_init, restore_list_fields
+
+_Write = Callable[[object], bytes | None]
+"""Writes stored data as JSON for pydantic, or returns None if that would change it."""
 
 
 class ModelReader:
@@ -45,26 +48,26 @@ class ModelReader:
         if text.strip() == b"null":
             return None
         if self._container is dict or not self._cls.__pydantic_complete__ or contains_post_init(self._cls):
-            return self.read(msgspec.json.decode(text))
+            return self.read(msgspec.json.decode(text), msgspec.json.encode)
         if self._container is list:
             return load_list(self._cls, text)
         models = load_list(self._cls, b"[%b]" % text)
         return models[0] if models is not None and len(models) == 1 else None
 
-    def read(self, stored: Any) -> Any:
+    def read(self, stored: Any, write: _Write = to_json) -> Any:
         """Read a value that was decoded without an annotation, and whose tags have been restored."""
         if self._container is None:
-            models = None if stored is None else self._load([stored])
+            models = None if stored is None else self._load([stored], write)
             return models and models[0]
         if self._container is list:
-            return self._load(stored) if type(stored) is list else None
+            return self._load(stored, write) if type(stored) is list else None
         if type(stored) is not dict or not {str}.issuperset(map(type, stored)):
             return None
-        models = self._load(list(stored.values()))
+        models = self._load(list(stored.values()), write)
         return None if models is None else dict(zip(stored, models, strict=True))
 
-    def _load(self, stored: list[Any]) -> list[Any] | None:
-        if (text := to_json(stored)) is None or (models := load_list(self._cls, text)) is None:
+    def _load(self, stored: list[Any], write: _Write) -> list[Any] | None:
+        if (text := write(stored)) is None or (models := load_list(self._cls, text)) is None:
             return None
         if contains_post_init(self._cls):
             restore_list_fields(self._cls, models, stored)

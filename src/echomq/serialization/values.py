@@ -114,6 +114,7 @@ class ValueCodec:
         "_is_native",
         "_is_untyped",
         "_key_checker",
+        "_may_convert",
         "_model_packer",
         "_model_reader",
         "_needs_inspection",
@@ -144,6 +145,8 @@ class ValueCodec:
             cls is object or isinstance(cls, OneOf) for cls in custom
         )
         self._is_native = all(map(is_native, parts))
+        # A native annotation can still turn an integer into a float, or drop the keys that a TypedDict lacks.
+        self._may_convert = any(isinstance(part, info.FloatType | info.TypedDictType) for part in parts)
         self._has_dicts = any(isinstance(part, info.DictType) for part in parts)
         # `encode` normally trusts `==` to show that the plain form is exact. But equality ignores the name of a time
         # zone, the order of an OrderedDict and some fields of records, so such values need a closer inspection.
@@ -316,9 +319,11 @@ class ValueCodec:
             if risk is Risk.NONE and self._is_native:
                 # The reader will parse exactly this value, so it only remains to validate it.
                 decoded = msgspec.convert(value, self.hint)
+                if not self._may_convert:
+                    return encoded
             else:
                 decoded = self._decode_untagged(encoded)
-            if decoded is not value and decoded != value:
+            if decoded != value:
                 if self._is_untyped:  # Nothing would turn a list back into a tuple.
                     return None
                 self._check(value, decoded)
