@@ -2,7 +2,7 @@
 
 A column is a list of parts that probably have the same class, such as the prices in 2,000 rows. A call such as
 `set(map(type, column))` takes a fraction of the time of a Python function that visits each price. `plain.py`,
-`roundtrip.py` and `tags.py` walk values in this way, so that 2,000 rows need no more Python calls than 20.
+`roundtrip.py` and `packing.py` walk values in this way, so that 2,000 rows need no more Python calls than 20.
 """
 
 import math

@@ -56,6 +56,7 @@ from echomq.serialization.hints import (
 )
 from echomq.serialization.model_reader import ModelReader
 from echomq.serialization.models import ModelFields, is_pydantic_model, load_model
+from echomq.serialization.packing import Packer
 from echomq.serialization.plain import Risk, assess
 from echomq.serialization.post_init import (
     Convert,
@@ -65,7 +66,7 @@ from echomq.serialization.post_init import (
     restore_model_fields,
 )
 from echomq.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
-from echomq.serialization.tags import UNCHECKED_TAG, Packer, TypeRegistry, find_tag, tagged
+from echomq.serialization.tags import UNCHECKED_TAG, TypeRegistry, find_tag, tagged
 
 T = TypeVar("T")
 
