@@ -26,6 +26,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from echomq._utils.clock import RealClasses
 from echomq.serialization.codecs import SCALAR_TYPES, InvalidValueError, suggest_primary_key, type_name
 from echomq.serialization.columns import (
     Column,
@@ -152,7 +153,7 @@ class _Comparison(ColumnWalker):
             return self._open_containers(cls, originals, copies)
         if (names := _declared_names(cls)) is not None:
             return _open_records(cls, names, originals, copies)
-        keeps_zones = not issubclass(cls, datetime | time) or _zone_keys(originals) == _zone_keys(copies)
+        keeps_zones = not issubclass(cls, RealClasses.datetime | time) or _zone_keys(originals) == _zone_keys(copies)
         return [] if keeps_zones and originals == copies else None
 
     def _open_containers(self, cls: type, originals: Column, copies: Column) -> _ColumnPairs | None:
