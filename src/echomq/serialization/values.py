@@ -54,7 +54,6 @@ from echomq.serialization.hints import (
     name_expected_class,
     walk_types,
 )
-from echomq.serialization.model_reader import ModelReader
 from echomq.serialization.models import ModelFields, is_pydantic_model, load_model
 from echomq.serialization.packing import Packer
 from echomq.serialization.plain import Risk, assess
@@ -159,13 +158,13 @@ class ValueCodec:
         has_any_keys = encoding == "msgpack" and (self._is_untyped or bool(custom))
         self.may_have_slow_keys = has_any_keys or self._key_checker.has_typed_keys
         self._has_custom = bool(custom)
-        has_models = any(
-            is_pydantic_model(member)
-            for cls in custom
-            for member in (cls.members if isinstance(cls, OneOf) else (cls,))
-        )
-        self._model_packer = Packer(types, encoding, _convert, checks_models=False) if has_models else None
-        self._model_reader = ModelReader.find(self.hint)
+        self._model_packer = self._model_reader = None
+        members = (member for cls in custom for member in (cls.members if isinstance(cls, OneOf) else (cls,)))
+        if any(map(is_pydantic_model, members)):
+            from echomq.serialization.model_reader import ModelReader  # noqa: PLC0415 - few tasks need it
+
+            self._model_packer = Packer(types, encoding, _convert, checks_models=False)
+            self._model_reader = ModelReader.find(self.hint)
         self.has_classes = bool(classes)
         self._decode_input = make_decoder(encoding, self.hint, _input_hook) if custom else self._decode_plain
         self._has_iterables = bool(custom) or any(
