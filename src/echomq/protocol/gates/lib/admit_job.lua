@@ -111,8 +111,9 @@ local function enter_declared_gate(base, gate, job, is_admitted)
     --@use join_line
     join_line(base, gate.name, job.id)
   end
-  if is_admitted then -- A negative score keeps a started job ahead, even of an older job that joins late.
-    redis.call('ZADD', gate.line, format_int(math.min(tonumber(place or 0), -1)), job.id)
+  -- A negative score keeps a started job ahead, even of an older job that joins late.
+  if is_admitted and tonumber(place or 0) > -1 then
+    redis.call('ZADD', gate.line, '-1', job.id)
   end
 end
 
