@@ -10,8 +10,10 @@ from echomq import EchoMQ, Fail, Limit, RateLimited, Worker
 from echomq._utils.errors import DeadlockError
 from echomq.engine.session.results import diagnostics
 from echomq.errors import InvalidTaskError
+from echomq.protocol.keys import QueueKeys
 from tests.integration.engine.worker.helpers import poll_until
 from tests.integration.features.limits.test_limits import server_ms, without_polling
+from tests.support.connection import RawConnection
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
@@ -43,6 +45,25 @@ async def test_workers_share_the_limit_of_a_key_without_polling(app: EchoMQ, que
         may_end.set()
         await wait_for_counts(app.ajobs(queue), completed=20)
     assert peaks == {1: 2, 2: 2}
+
+
+@pytest.mark.parametrize("position", [0, 2])
+async def test_corrupt_limit_does_not_hold_up_the_jobs_that_ask_together_with_its_job(
+    app: EchoMQ, server: RealServer, queue: str, position: int
+) -> None:
+    ran: list[int] = []
+
+    async def record(number: int) -> None:
+        ran.append(number)
+
+    broken, healthy = (app.task(name=name, queue=queue, limit=Limit(concurrency=9))(record) for name in ("a", "b"))
+    for number in range(5):
+        await (broken if number == position else healthy).aenqueue(number)
+    with RawConnection(server.unix_path) as connection:
+        connection.execute("SET", QueueKeys(queue).gate("holders", "a:"), "x")
+    async with running_worker(Worker(app, queue, options=without_polling())):
+        await wait_for_counts(app.ajobs(queue), completed=4, active=0)
+    assert ran == [number for number in range(5) if number != position]
 
 
 async def test_quotas_need_no_polling(app: EchoMQ, queue: str) -> None:
