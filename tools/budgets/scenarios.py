@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
 
-from echomq import Backoff, Context
+from echomq import Backoff, Limit, Context
 
 LANES = 10
 ROWS = [
@@ -107,6 +107,12 @@ def _fail(order_id: int) -> None:
     raise ValueError(f"Order {order_id} has no address")
 
 
+def _limited_backlog(limit: Limit, key_of: Callable[[int], int]) -> Scenario:
+    return Scenario(
+        _return_nothing_async, lambda job: (key_of(job),), {"limit": limit}, flow=Flow.BACKLOG, jobs=200, samples=3
+    )
+
+
 SCENARIOS = {
     "plain": Scenario(_return_nothing, delays_acks=True),
     "result": Scenario(_return_value),
@@ -115,6 +121,9 @@ SCENARIOS = {
     "failure": Scenario(_fail, task_options={"backoff": Backoff(initial=86_400, maximum=86_400)}),
     "removal": Scenario(_fail, task_options={"max_attempts": 1}, flow=Flow.REMOVAL, jobs=50, samples=4),
     "backlog": Scenario(_return_nothing_async, flow=Flow.BACKLOG, jobs=500, samples=4),
+    "keyed": _limited_backlog(Limit(concurrency=2, key="order_id"), lambda job: job % 100),
+    "ordered": _limited_backlog(Limit(ordered=True, key="order_id"), lambda job: job % 100),
+    "ordered-runs": _limited_backlog(Limit(ordered=True, key="order_id"), lambda job: job // 20),
     "process": Scenario(_return_nothing, in_process=True, delays_acks=True),
     "progress": Scenario(_report_async, flow=Flow.BACKLOG, jobs=200, samples=4),
     "progress-process": Scenario(_report, in_process=True, delays_acks=True, samples=4),
