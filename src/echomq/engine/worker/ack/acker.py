@@ -46,7 +46,7 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.engine.worker.ack.confirmation import AckRunner
 from echomq.engine.worker.ack.deferrals import DeferralTracker
-from echomq.engine.worker.ack.delay import MAX_ACK_DELAY_S, AckDelay
+from echomq.engine.worker.ack.delay import AckDelay
 from echomq.engine.worker.ack.history import HistoryWriter, report_ttl_ms
 from echomq.engine.worker.ack.report import ShutdownReportBuilder
 from echomq.engine.worker.attempt.outcome import (
@@ -248,8 +248,8 @@ class Acker(Service):
         elif is_last or self._window_s > self._batch_window_s:
             # A completion that nothing waits for gets the long window, even if it is the last. Any other ack is sent at
             # once if it is the last, and otherwise within `batch_window`.
-            may_wait = self._delay is not None and not ack.rejections and self._delay.admit(ack.job, ack.action)
-            self._flush_within(MAX_ACK_DELAY_S if may_wait else 0 if is_last else self._batch_window_s)
+            delay_s = 0 if self._delay is None or ack.rejections else self._delay.admit(ack.job, ack.action)
+            self._flush_within(delay_s if is_last else max(delay_s, self._batch_window_s))
 
     async def end_batch_window(self, max_flush_s: float) -> None:
         """Send the acks that are waiting for `batch_window` now, and wait until their sending has begun.

@@ -1,4 +1,4 @@
-"""Decides which completions may wait for others, so that jobs that arrive one at a time still share a server call.
+"""Decides which completions may wait for others, so that jobs that end one at a time still share a server call.
 
 A *completion* is the acknowledgement of a successful job, and most of its cost is per call, not per job. If a job
 arrives every 10 ms, waiting for 0.1 seconds lets about ten completions share a call. A completion is only delayed if
@@ -6,6 +6,9 @@ both of these hold:
 
 - A crash during the delay would merely run the job again, without using up one of its attempts. See `admit`.
 - Nothing is likely to wait for the completion: no concurrency limit, unique key, parent job or client.
+
+In a backlog, only prefetched jobs are delayed, and only for 10 ms. They are short, so that is enough to fill a call,
+and a longer delay would add to the jobs that a crash repeats.
 
 The worker cannot see what is waiting. About once a second, the acker therefore has `check` ask the server about one
 batch, in the same write as that batch. The answer decides whether the following completions may be delayed. A queue
@@ -27,15 +30,15 @@ from echomq.protocol.attempt.calls import has_dependents
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 
-MAX_ACK_DELAY_S: Final = 0.1
-
+_IDLE_DELAY_S: Final = 0.1
+_BACKLOG_DELAY_S: Final = 0.01
 _CHECK_INTERVAL_MS: Final = 1_000
 _MAX_MEAN_GAP_MS: Final = 200
 _SUSPENSION_MS: Final = 60_000
 
 
 class AckDelay:
-    """Tracks whether the completions of one queue may be delayed by `MAX_ACK_DELAY_S`."""
+    """Tracks whether the completions of one queue may be delayed."""
 
     def __init__(self, session: Session, keys: QueueKeys, fetch: FetchStatus, clock: Clock) -> None:
         self._session = session
@@ -47,24 +50,28 @@ class AckDelay:
         self._allowed_until_ms = self._suspended_until_ms = 0
         self._is_on_trial = False  # Whether delays have just been allowed, and await a second check.
 
-    def admit(self, job: ActiveJob, action: AckAction) -> bool:
-        """Return whether an acknowledgement may be delayed, and count it if it is a candidate.
+    def admit(self, job: ActiveJob, action: AckAction) -> float:
+        """Return for how many seconds an acknowledgement may be delayed, and count it if it is a candidate.
 
-        A *candidate* is a success without a result, in a queue with no other job to claim. Its lease must be
-        provisional, which means that the server has not recorded the start, and would not count a crash against it.
+        A *candidate* is a success without a result. Its job was prefetched, or its queue has no other job to claim. Its
+        lease must be provisional, which means that the server has not recorded the start, and would not count a crash
+        against it.
         """
-        if not (self._fetch.is_idle and type(action) is Completion and job.lease.is_provisional):
-            return False
+        is_idle = self._fetch.is_idle
+        if not ((is_idle or job.is_prefetched) and type(action) is Completion and job.lease.is_provisional):
+            return 0
         if action.result is not None and job.result is not None:
-            return False
+            return 0
         if job.attachments and any(attachment.has_dependents for attachment in job.attachments):
-            return False
+            return 0
         # Until its completion is sent, a finished unique job still makes the server drop new jobs as duplicates. The
         # periodic check would notice an occasional unique job too late, so never delay one.
         if job.request is not None and job.request.definition.unique is not None:
-            return False
+            return 0
         self._candidates += 1
-        return self._clock.monotonic_ms() < self._allowed_until_ms
+        if self._clock.monotonic_ms() >= self._allowed_until_ms:
+            return 0
+        return _IDLE_DELAY_S if is_idle else _BACKLOG_DELAY_S
 
     def start_check(self) -> bool:
         """Return whether to `check` the next batch: about once a second, if candidates are frequent enough."""

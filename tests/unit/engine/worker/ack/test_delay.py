@@ -69,6 +69,19 @@ async def test_frequent_completions_share_a_call_after_a_check(stream: Stream) -
     assert stream.has_dependents.await_count <= 8, "one per second, and one more at the start"
 
 
+async def test_prefetched_jobs_of_a_backlog_wait_briefly(stream: Stream) -> None:
+    await stream.start_delaying()
+    await stream.time.advance(101)
+    stream.fetch.is_idle = False
+    stream.harness.queue.batches.clear()
+    for _ in range(8):
+        ack = stream.new_ack()
+        ack.job.is_prefetched = True
+        stream.acker.add(ack)
+        await stream.time.advance(3)
+    assert [len(batch) for batch in stream.harness.queue.batches] == [4, 4]
+
+
 async def test_rare_completions_are_neither_checked_nor_delayed(stream: Stream) -> None:
     assert await stream.finish(20, gap_ms=250) == [1] * 20
     stream.has_dependents.assert_not_awaited()
