@@ -16,14 +16,12 @@ import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from concurrent.futures import Future
 from contextlib import closing, suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeVar, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import EvictionPolicyError, NodeLeaseExpiredError, ShardCountError
-from echomq._utils.event_loop import run_into_future
 from echomq._utils.interrupts import limit_wait
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
@@ -371,7 +369,7 @@ class OutboxProducer:
         if self._is_paused():
             return None
         try:
-            return self._thread.submit(operation).result(MAX_WAIT_S)
+            return self._thread.call(operation, MAX_WAIT_S)
         except (ShardCountError, InvalidTaskError, EvictionPolicyError):
             raise
         except (EchoMQError, RuntimeError) as error:  # `RuntimeError` means that no thread can be started.
@@ -405,15 +403,32 @@ class _RequestThread:
         # The inbox of the running thread, by process id, because a forked child does not inherit the thread.
         self._queues: dict[int, queue.SimpleQueue[Callable[[], None]]] = {}
 
-    def submit(self, operation: Callable[[], T]) -> Future[T]:
-        future = Future[T]()
+    def call(self, operation: Callable[[], T], timeout_s: float) -> T:
+        """Return the operation's result or raise its error. After a `TimeoutError`, the operation still runs."""
+        reply: queue.SimpleQueue[T | BaseException] = queue.SimpleQueue()  # Much cheaper than a `Future`.
+
+        def run() -> None:
+            try:
+                reply.put(operation())
+            except BaseException as error:
+                reply.put(error)
+
+        self._submit(run)
+        try:
+            outcome = reply.get(timeout=timeout_s)
+        except queue.Empty:
+            raise TimeoutError from None
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
+
+    def _submit(self, run: Callable[[], None]) -> None:
         with self._lock:
             if (inbox := self._queues.get(pid := os.getpid())) is None:
                 inbox = queue.SimpleQueue()
                 threading.Thread(target=self._run, args=(inbox,), name="echomq-outbox", daemon=True).start()
                 self._queues[pid] = inbox
-            inbox.put(partial(run_into_future, future, operation))
-        return future
+            inbox.put(run)
 
     def _run(self, inbox: "queue.SimpleQueue[Callable[[], None]]") -> None:
         while True:

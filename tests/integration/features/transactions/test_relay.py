@@ -549,11 +549,11 @@ def test_concurrent_jobs_outside_a_transaction_share_the_check_of_the_server(
 ) -> None:
     """Checks that queue up behind each other would take over a second, and so look like an outage."""
     shop.ship.enqueue(0)
-    submit = mock.create_autospec(producer._RequestThread.submit, side_effect=producer._RequestThread.submit)
-    check = Mock(side_effect=lambda: wait_until(lambda: len(submit.call_args_list) == 20))
+    call = mock.create_autospec(producer._RequestThread.call, side_effect=producer._RequestThread.call)
+    check = Mock(side_effect=lambda: wait_until(lambda: len(call.call_args_list) == 20))
 
     with monkeypatch.context() as patch, ThreadPoolExecutor(20) as pool:
-        patch.setattr(producer._RequestThread, "submit", submit)
+        patch.setattr(producer._RequestThread, "call", call)
         patch.setattr(CircuitBreaker, "check", check)
         [*pool.map(shop.ship.enqueue, range(1, 21))]
 
