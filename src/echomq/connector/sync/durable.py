@@ -11,7 +11,7 @@ their ten calls become the next exchange, and share one round trip and one confi
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import describe_cause
@@ -23,6 +23,8 @@ from echomq.errors import ConnectionFailedError, DisconnectedError, EchoMQError,
 from echomq.protocol.call import Call, Reply
 
 T = TypeVar("T")
+
+_NO_REPLY: Final = (ConnectionFailedError, OutcomeUnknownError)  # Building a union for each call would be slow.
 
 
 class SyncDurableConnection(SyncConnection):
@@ -89,7 +91,7 @@ class _Group:
     def has_failed(self) -> bool:
         """Whether the last call got no reply."""
         last = self.results[-1] if isinstance(self.results, list) else self.results
-        return isinstance(last, ConnectionFailedError | OutcomeUnknownError)
+        return isinstance(last, _NO_REPLY)
 
 
 class _ThreadState(threading.local):
