@@ -29,6 +29,8 @@ from echomq.serialization.tags import TAG_KEY, TypeRegistry, tagged
 from echomq.serialization.values import LenientCodec, ValueCodec, Warn, decode_stored_value
 
 _MSGPACK_PREFIX: Final = b"\xc1"
+ENCODED_NONE: Final = (b"null", _MSGPACK_PREFIX + b"\xc0")
+"""A result of None in each encoding."""
 _ERROR_PREFIX: Final = b'{"%b":"error",' % TAG_KEY.encode()
 _NUMBER_TYPES: Final = frozenset({int, float})
 _PLAIN_TYPES: Final = (Any, object, None, types.NoneType, bool, int, float, str, list, dict)

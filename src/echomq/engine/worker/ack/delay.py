@@ -29,6 +29,7 @@ from echomq.protocol import Completion
 from echomq.protocol.attempt.calls import has_dependents
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.serialization.results import ENCODED_NONE
 
 _IDLE_DELAY_S: Final = 0.1
 _BACKLOG_DELAY_S: Final = 0.01
@@ -60,7 +61,7 @@ class AckDelay:
         is_idle = self._fetch.is_idle
         if not ((is_idle or job.is_prefetched) and type(action) is Completion and job.lease.is_provisional):
             return 0
-        if action.result is not None and job.result is not None:
+        if action.result is not None and action.result not in ENCODED_NONE:
             return 0
         if job.attachments and any(attachment.has_dependents for attachment in job.attachments):
             return 0

@@ -1,6 +1,7 @@
 """Tests for delaying the completions that nothing waits for."""
 
 from collections.abc import AsyncIterator
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -9,11 +10,15 @@ from echomq import Unique
 from echomq.engine.worker.ack.acker import PendingAck
 from echomq.engine.worker.ack.delay import AckDelay
 from echomq.engine.worker.attempt.outcome import ReleaseAction
+from echomq.engine.worker.execution.hooks import EncodedResult
 from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import DisconnectedError
 from echomq.features.workflows.attempt import NodeAttempt
 from echomq.protocol import Completion
 from echomq.protocol.keys import QueueKeys
+from echomq.serialization.codecs import Encoding
+from echomq.serialization.results import ResultCodec
+from echomq.serialization.tags import TypeRegistry
 from tests.unit.engine.worker.ack.test_acker import AckerHarness
 from tests.unit.engine.worker.helpers import ManualLoopTime, make_active_job
 
@@ -31,10 +36,12 @@ class Stream:
         )
         self.acker = self.harness.acker
 
-    def new_ack(self, *, result: int | None = None) -> PendingAck:
+    def new_ack(self, *, result: int | None = None, encoding: Encoding = "json") -> PendingAck:
         job = make_active_job()
-        job.lease.is_provisional, job.result = True, result
-        return PendingAck(job, Completion(job.job_id, job.token, repr(result).encode(), 1_000))
+        job.lease.is_provisional = True
+        encoded = ResultCodec("task", Any, encoding, TypeRegistry()).encode(result)
+        job.result = EncodedResult(encoded)  # As from a task process.
+        return PendingAck(job, Completion(job.job_id, job.token, encoded, 1_000))
 
     async def finish(self, count: int, *, gap_ms: int = 30) -> list[int]:
         """Return the sizes of the batches that were sent meanwhile."""
@@ -67,6 +74,14 @@ async def test_frequent_completions_share_a_call_after_a_check(stream: Stream) -
     assert await stream.finish(34) == [1] * 34
     assert await stream.finish(201) == [4] * 50
     assert stream.has_dependents.await_count <= 8, "one per second, and one more at the start"
+
+
+@pytest.mark.parametrize("encoding", ["json", "msgpack"])
+async def test_stored_none_is_delayed(stream: Stream, encoding: Encoding) -> None:
+    await stream.start_delaying()
+    stream.acker.add(stream.new_ack(encoding=encoding), is_last=True)
+    await stream.time.advance(0)
+    assert stream.acker.pending_count == 2
 
 
 async def test_prefetched_jobs_of_a_backlog_wait_briefly(stream: Stream) -> None:
