@@ -53,7 +53,9 @@ _MIN_BATCHES: Final = 8
 
 # A worker updates the index once it has stored this much in results and receipts.
 INDEX_AFTER_BYTES: Final = 128 * 1024
+# The results that are acknowledged together share entries of the index, each of which is dropped as a whole.
 _MAX_NAMES: Final = 100
+_FULL_ENTRY_BYTES: Final = 512 * 1024
 _MAX_UNSENT_CALLS: Final = 1_000
 _RECEIPT_PREFIX_LENGTH: Final = 9
 
@@ -269,7 +271,7 @@ class StorageMeter:
                 else:
                     name, size, ttl_ms = str(job.job_id)[:_RECEIPT_PREFIX_LENGTH], _RECEIPT_BYTES, DEFAULT_RESULT_TTL_MS
                 if name not in results.names:
-                    if len(results.names) == _MAX_NAMES or results.size >= INDEX_AFTER_BYTES:
+                    if len(results.names) == _MAX_NAMES or results.size >= _FULL_ENTRY_BYTES:
                         self._seal(keys, task, results)
                         results = _Results()
                     results.names[name] = None
