@@ -77,4 +77,5 @@ class ForkSafeLock:
 
     @property
     def _lock(self) -> NonReentrantLock:
-        return self._by_pid.setdefault(os.getpid(), NonReentrantLock())
+        pid = os.getpid()
+        return self._by_pid.get(pid) or self._by_pid.setdefault(pid, NonReentrantLock())

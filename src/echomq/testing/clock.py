@@ -16,7 +16,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from importlib.machinery import BuiltinImporter, ModuleSpec
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource, RealClasses
 from echomq._utils.locks import ForkSafeLock
@@ -24,6 +26,7 @@ from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidOptionError
 
 _EPOCH: Final = RealClasses.datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND: Final = timedelta(milliseconds=1)
 
 
 def _find_real_monotonic() -> Callable[[], float]:
@@ -101,7 +104,7 @@ class ManualClock:
         self._now_ms = max(self.unix_ms(), at_ms)
 
 
-class _Reading(NamedTuple):
+class _Reading(Struct, frozen=True):
     """The wall clock, as the test sees it, and the real monotonic clock just before and after the reading."""
 
     wall_ms: int
@@ -121,11 +124,17 @@ class _Reading(NamedTuple):
 def _read_wall_clock(earlier: _Reading | None) -> _Reading:
     # freezegun exempts some callers of `time.time()`, such as new threads, but no caller of `datetime.now()`.
     started_ms, now = _real_monotonic() * 1000, datetime.now(UTC)  # noqa: TID251
-    wall_ms = to_unix_ms("now", now)
+    wall_ms = max((now - _EPOCH) // _MILLISECOND, 0)
     if earlier is not None and earlier.is_frozen and earlier.wall_ms == wall_ms:
         return earlier
-    is_frozen = _IS_WALL_CLOCK_PRECISE and all(datetime.now(UTC) == now for _ in range(_FROZEN_AFTER_READINGS))  # noqa: TID251
-    return _Reading(wall_ms, is_frozen, started_ms, _real_monotonic() * 1000)
+    return _Reading(wall_ms, _IS_WALL_CLOCK_PRECISE and _stays_at(now), started_ms, _real_monotonic() * 1000)
+
+
+def _stays_at(now: datetime) -> bool:
+    for _ in range(_FROZEN_AFTER_READINGS):  # noqa: SIM110 - a generator costs more than the readings
+        if datetime.now(UTC) != now:  # noqa: TID251
+            return False
+    return True
 
 
 def _is_real(reading: _Reading) -> bool:

@@ -99,7 +99,7 @@ class Server:
         self._run()
 
     def close(self) -> None:
-        """Detach the store, which the Lua interpreter keeps alive until it collects its own garbage."""
+        """Break the reference cycle between the server and its store."""
         del self._store.publish
 
     def flush_scripts(self) -> None:

@@ -11,6 +11,7 @@ import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from copy import deepcopy
+from functools import lru_cache
 from itertools import chain, islice
 from operator import itemgetter
 from typing import Final, TypeVar
@@ -41,12 +42,12 @@ def execute(store: Store, name: bytes, *args: bytes) -> Reply:
     Raises:
         NotImplementedError: The command or one of its options is not implemented.
     """
-    command = COMMANDS.get(name.upper())
+    command = COMMANDS.get(name) or COMMANDS.get(name.upper())
     if command is None:
         raise _unsupported(name)
     handler, arity = command
     try:
-        if len(args) + 1 < abs(arity) or 0 < arity <= len(args):
+        if (count := len(args) + 1) != arity and not 0 < -arity <= count:
             return _arity_error(name)
         return handler(store, *args)
     except ErrorReply as error:
@@ -80,12 +81,15 @@ def _arity_error(name: bytes) -> ErrorReply:
     return ErrorReply(f"ERR wrong number of arguments for '{name.decode().lower()}' command")
 
 
+# Scripts pass the same few numbers again and again, such as 0, -1 and the time of a clock that stands still.
+@lru_cache(maxsize=256)
 def _parse_int(text: bytes, error: str = "value is not an integer or out of range") -> int:
     if not _INTEGER.fullmatch(text) or int(text) not in _INT64:
         raise ErrorReply(f"ERR {error}")
     return int(text)
 
 
+@lru_cache(maxsize=256)
 def _parse_float(text: bytes, error: str = "value is not a valid float") -> float:
     if not _FLOAT.fullmatch(text):
         raise ErrorReply(f"ERR {error}")
@@ -107,7 +111,8 @@ def _parse_options(name: bytes, args: Sequence[bytes], **widths: int) -> dict[st
 
 def _parse_ranks(start: bytes, stop: bytes, length: int) -> range:
     """Resolve an inclusive range of indexes, where negative ones count from the end."""
-    first, last = (index + length if index < 0 else index for index in (_parse_int(start), _parse_int(stop)))
+    first, last = _parse_int(start), _parse_int(stop)
+    first, last = first + length if first < 0 else first, last + length if last < 0 else last
     return range(max(first, 0), max(min(last + 1, length), 0))
 
 
@@ -141,7 +146,7 @@ def _publish(store: Store, channel: bytes, message: bytes) -> Reply:
 
 @_command(-2)
 def _exists(store: Store, *keys: bytes) -> Reply:
-    return sum(store.find(key) is not None for key in keys)
+    return store.count(keys)
 
 
 @_command(-2, b"UNLINK")

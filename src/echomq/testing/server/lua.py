@@ -11,7 +11,7 @@ import hashlib
 import json
 import threading
 from collections.abc import Callable, Iterable
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,6 +23,9 @@ from echomq.testing.server.store import Store
 
 LOCK: Final = threading.RLock()
 """Guards the interpreter and every store."""
+
+_SAME_IN_LUA: Final = frozenset({bytes, int})
+_NUMBERS: Final = (int, float)
 
 # A fork waits for the running script, so that the child gets a usable interpreter and no half-done script.
 register_at_fork(before=LOCK.acquire, after_in_parent=LOCK.release, after_in_child=LOCK.release)
@@ -45,8 +48,9 @@ class Interpreter:
             ) from error
         runtime = LuaRuntime(encoding=None, register_eval=False, register_builtins=False)
         sandbox = Path(__file__).with_name("sandbox.lua").read_bytes()
-        self._table, self._table_from = runtime.table, runtime.table_from
-        self._compile = runtime.execute(sandbox, _encode_json, _sha1hex, _raise_unsupported)
+        self._table_from = runtime.table_from
+        self._compile = runtime.execute(sandbox, self._run_command, _encode_json, _sha1hex, _raise_unsupported)
+        self._store: Store | None = None  # The store of the running script.
         self._compiled: dict[bytes, Callable[..., object]] = {}
 
     def run(self, store: Store, script: Script, keys: Iterable[bytes], args: Iterable[Arg]) -> Reply:
@@ -56,29 +60,33 @@ class Interpreter:
             NotImplementedError: The script uses a command or a library function that is not implemented.
         """
         with LOCK:
-            if script.sha1 not in self._compiled:
-                self._compiled[script.sha1] = self._compile(script.text)
-            argv = self._table(*encode_args(args))
-            run_command = partial(self._run_command, store)
-            return _from_lua(self._compiled[script.sha1](run_command, self._table(*keys), argv))
+            if (compiled := self._compiled.get(script.sha1)) is None:
+                compiled = self._compiled[script.sha1] = self._compile(script.text)
+            # A finalizer or signal handler can start a script in the middle of another.
+            outer_store = self._store
+            try:
+                self._store = store
+                return _from_lua(compiled(self._table_from(keys), self._table_from(encode_args(args))))
+            finally:
+                self._store = outer_store
 
-    def _run_command(self, store: Store, *args: Any) -> object:
+    def _run_command(self, *args: Any) -> object:
+        assert self._store is not None
         try:
-            name, *words = [arg if type(arg) is bytes else _format_argument(arg) for arg in args]
+            words = [arg if type(arg) is bytes else _format_argument(arg) for arg in args]
         except ErrorReply as error:
             return self._to_lua(error)
-        return self._to_lua(execute(store, name, *words))
+        reply = execute(self._store, *words)
+        return reply if type(reply) in _SAME_IN_LUA else self._to_lua(reply)
 
     def _to_lua(self, reply: Reply) -> object:
-        if reply is None:
-            return False
         if type(reply) is list:
-            return self._table(*[item if type(item) is bytes else self._to_lua(item) for item in reply])
+            return self._table_from([item if type(item) in _SAME_IN_LUA else self._to_lua(item) for item in reply])
         if type(reply) is Status:
             return self._table_from({b"ok": bytes(reply)})
         if type(reply) is ErrorReply:
             return self._table_from({b"err": reply.text.encode()})
-        return reply
+        return False if reply is None else reply
 
 
 @cache
@@ -88,7 +96,7 @@ def get_interpreter() -> Interpreter:
 
 
 def _format_argument(value: Any) -> bytes:
-    if type(value) not in (int, float):
+    if type(value) not in _NUMBERS:
         raise ErrorReply("ERR Command arguments must be strings or integers")
     return format_number(value)
 
@@ -98,7 +106,7 @@ def _from_lua(value: Any) -> Reply:
         return value
     if value is None or value is False:
         return None
-    if isinstance(value, int | float):
+    if isinstance(value, _NUMBERS):
         return int(value) if abs(value) < 2**63 else -(2**63)
     if isinstance(value, BaseException):
         raise value
@@ -108,7 +116,7 @@ def _from_lua(value: Any) -> Reply:
         return text
     items: list[Reply] = []
     while (item := value[len(items) + 1]) is not None:
-        items.append(_from_lua(item))
+        items.append(item if type(item) is bytes else _from_lua(item))
     return items
 
 

@@ -1,11 +1,10 @@
 -- The in-memory test server runs echomq's real Lua scripts in a Lua 5.1 interpreter that is embedded in Python. This
 -- file imitates the environment that a real server gives to scripts: read-only globals, `redis.call`, KEYS and ARGV.
--- lua.py runs the file once, passes in three Python functions, and gets back a function that compiles a script.
+-- lua.py runs the file once, passes in four Python functions, and gets back a function that compiles a script.
 --
 -- Python exceptions arrive here as userdata. Scripts cannot catch them, and they are returned for Python to raise
 -- again.
-local encode_json, sha1hex, unsupported = ...
-local execute -- Runs a command on the store of the current call.
+local execute, encode_json, sha1hex, unsupported = ...
 
 -- Return a read-only view of a table. Reading a missing member calls `on_missing`.
 local function read_only(members, on_missing)
@@ -89,16 +88,16 @@ local function describe(failure)
   return { err = frame and text .. ' script: on @user_script:' .. frame.currentline .. '.' or text }
 end
 
--- Compile a script. The result is a function that runs the script, with `run_command` executing its commands.
+-- Compile a script. The result is a function that runs the script.
 return function(source)
   local script = setfenv(assert(loadstring(source, '@user_script')), environment)
-  return function(run_command, keys, args)
+  return function(keys, args)
     -- A Python finalizer or signal handler can start a script in the middle of another, so restore the outer script's
     -- values afterwards.
-    local outer_execute, outer_keys, outer_args = execute, rawget(globals, 'KEYS'), rawget(globals, 'ARGV')
-    execute, globals.KEYS, globals.ARGV = run_command, keys, args
+    local outer_keys, outer_args = rawget(globals, 'KEYS'), rawget(globals, 'ARGV')
+    globals.KEYS, globals.ARGV = keys, args
     local _, reply = xpcall(script, describe)
-    execute, globals.KEYS, globals.ARGV = outer_execute, outer_keys, outer_args
+    globals.KEYS, globals.ARGV = outer_keys, outer_args
     return reply
   end
 end

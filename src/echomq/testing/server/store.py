@@ -5,10 +5,12 @@ has expired, and a collection that has become empty.
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Final, TypeAlias, TypeVar
+
+from msgspec import Struct
 
 from echomq.protocol.call import ErrorReply
 
@@ -61,14 +63,13 @@ _TYPE_NAMES: Final = {
 }
 
 
-@dataclass(slots=True)
-class Entry:
+class Entry(Struct):
     """A key's value, its position in creation order, and when it and its hash fields expire, in Unix ms."""
 
     value: Value
     serial: int
     expires_at_ms: int | None = None
-    fields_expire_at_ms: dict[bytes, int] = field(default_factory=dict)
+    fields_expire_at_ms: dict[bytes, int] = {}
 
     @property
     def type_name(self) -> bytes:
@@ -101,6 +102,10 @@ class Store:
             del self._entries[key]
             return None
         return entry
+
+    def count(self, keys: Iterable[bytes]) -> int:
+        """Return how many of the keys exist. Scripts ask this about many keys that are usually missing."""
+        return len([key for key in keys if key in self._entries and self.find(key)])
 
     def entries(self) -> Iterator[tuple[bytes, Entry]]:
         """Yield every key and its entry, oldest first."""
