@@ -19,9 +19,7 @@ from echomq.connector.isolation import allow_test_server
 from echomq.engine.session.session import Session
 from echomq.engine.tasks.context import DependencyOverrides
 from echomq.engine.worker.options import WorkerOptions
-from echomq.errors import InvalidTaskError
 from echomq.features.clock_jumps.worker import find_earlier_run
-from echomq.features.schedules.sync import register_schedules
 from echomq.features.task_processes.subprocesses import export_process_index
 from echomq.protocol.clock.calls import rewind_times
 from echomq.protocol.ids import JobId
@@ -35,8 +33,9 @@ from echomq.testing.clock import NO_JITTER, FollowingClock, ManualClock, keep_ev
 from echomq.testing.drain import Drain, DrainReport, hide_event_loop
 from echomq.testing.eager import EagerRunner
 from echomq.testing.fakes import MemoryAsyncConnector, MemorySyncConnector
-from echomq.testing.lifespans import KeptLifespans
+from echomq.testing.links import MemoryLink, ServerLink
 from echomq.testing.server.memory import MemoryServer
+from echomq.testing.setup import DrainSetup
 
 DEFAULT_DRAIN_LIMIT: Final = 1_000
 """The default maximum number of attempts in one drain."""
@@ -63,7 +62,8 @@ class AppUnderTest:
         self.app = app
         self._clock = clock
         self._rng = rng
-        self._lifespans = KeptLifespans()
+        self._setup = DrainSetup(app, clock)
+        self._link = ServerLink(app)
 
     def __deepcopy__(self, memo: object) -> Self:
         return self  # Django copies whatever `setUpTestData` assigns to the class.
@@ -202,16 +202,18 @@ class AppUnderTest:
     ) -> DrainReport:
         drain = Drain(
             self.app,
+            self._setup,
             lambda: self._queues(queues),
             options,
             limit=limit,
             clock=self._clock,
             rng=self._rng,
+            server=self._link,
             on_start=self._record_start,
         )
-        return await drain.run(self._lifespans.wrap(state_of(self.app).lifespans), stop_on_error=raise_errors)
+        return await drain.run(stop_on_error=raise_errors)
 
-    def _record_start(self, queue: str, job_id: JobId) -> None:
+    def _record_start(self, keys: QueueKeys, job_id: JobId) -> None:
         """Do nothing when a job starts. `MemoryApp` overrides this to remember the jobs that run in eager mode."""
 
     def _queues(self, queues: tuple[str, ...]) -> list[str]:
@@ -244,6 +246,7 @@ class MemoryApp(AppUnderTest):
         super().__init__(app, server.clock, NO_JITTER)
         self.clock = server.clock
         self._server = server
+        self._link = MemoryLink(app, server)
         server.expires_results = False
         self._eager_jobs: dict[JobId, EnqueuedJob] = {}
         self._session = state_of(app).session
@@ -286,7 +289,7 @@ class MemoryApp(AppUnderTest):
     @property
     def eager_report(self) -> DrainReport:
         """The attempts that have run because of `eager`, with their errors."""
-        return self._eager.report
+        return DrainReport(tuple(self._eager.attempts))
 
     def enable_expiry(self) -> None:
         """Let results, the history and finished workflows expire, as they do on a real server.
@@ -294,7 +297,7 @@ class MemoryApp(AppUnderTest):
         By default they are kept however far the clock moves, so that a test can check them at its end. This call also
         affects those that are already overdue. Workflows are deleted by the next drain.
         """
-        self._server.expires_results = True
+        self._server.enable_expiry()
 
     def run_for(
         self,
@@ -344,10 +347,10 @@ class MemoryApp(AppUnderTest):
         with self._eager.draining():
             return await super()._drain(queues, raise_errors=raise_errors, limit=limit, options=options)
 
-    def _record_start(self, queue: str, job_id: JobId) -> None:
+    def _record_start(self, keys: QueueKeys, job_id: JobId) -> None:
         if self.eager:
             with hide_event_loop():
-                if job := read_started(self.app, queue, job_id):
+                if job := read_started(self.app, keys, job_id):
                     self._eager_jobs[job_id] = job
 
     def _list_enqueued(self, task: Task[..., Any] | None, queue: str | None) -> list[EnqueuedJob]:
@@ -413,12 +416,12 @@ def memory_app(
     with state_of(app).backend.sessions.override(
         fakes=(MemoryAsyncConnector(server), MemorySyncConnector(server)), clock=clock
     ):
-        _register_schedules(app)
+        test = MemoryApp(app, server)
+        test._setup.register_schedules()  # noqa: SLF001
         for queue in state_of(app).declared_limits:
             state_of(app).backend.sync.limits.store(queue)
-        test = MemoryApp(app, server)
         if isinstance(clock, FollowingClock):
-            clock.start_test(partial(_restart, app, state_of(app).session))
+            clock.start_test(partial(_restart, test, state_of(app).session))
         with _scope_test(test):
             test.eager = eager
             try:
@@ -460,32 +463,22 @@ def _scope_test(test: AppUnderTest) -> Iterator[None]:
             yield
         finally:
             app.registry.dependency_overrides = outer
-            test._lifespans.close()  # noqa: SLF001
+            test._setup.close()  # noqa: SLF001
 
 
-def _register_schedules(app: EchoMQ) -> None:
-    """Register periodic tasks now, so that their intervals count from the start of the test."""
-    for queue in {periodic.queue for periodic in state_of(app).periodic_registry}:
-        # A task's annotations may name a class that is not defined yet. If the error persists, `drain()` reports it.
-        with contextlib.suppress(InvalidTaskError):
-            register_schedules(
-                app.schedules(queue),
-                [periodic.to_schedule() for periodic in state_of(app).periodic_registry.for_queue(queue)],
-            )
-
-
-def _restart(app: EchoMQ, session: Session) -> None:
+def _restart(test: MemoryApp, session: Session) -> None:
     """Let schedules and rate limits continue from the time to which the test has moved the clock.
 
     `FollowingClock` calls this when the time changes without having passed, as when the test freezes it in the past.
     """
+    app = test.app
     if state_of(app).session is not session:  # The block of `memory_app` has ended, or another one is nested in it.
         return
     with hide_event_loop():
         for queue in state_of(app).registry.used_queues:
             for shard in app.jobs(queue).shards():
                 _rewind_shard(session, shard.keys)
-        _register_schedules(app)
+        test._setup.register_schedules()  # noqa: SLF001
 
 
 def _rewind_shard(session: Session, keys: QueueKeys) -> None:

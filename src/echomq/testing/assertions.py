@@ -14,7 +14,7 @@ from msgspec import UNSET
 from msgspec.structs import asdict
 
 from echomq._utils.clock import format_unix_ms
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.arguments import Arguments
 from echomq.engine.tasks.options.unique import build_unique_key
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
@@ -22,6 +22,8 @@ from echomq.errors import EchoMQError
 from echomq.features.task_api.registry import MutableTaskRegistry
 from echomq.features.workflows.submission_sync import load_inputs
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import BrowsedJob, StoredJob
 from echomq.protocol.states import SetName
 from echomq.serialization.envelope import peek_node_link, peek_task_name
@@ -201,10 +203,10 @@ def list_enqueued(app: EchoMQ, queue: str, reference: Task[..., Any] | None = No
     return sorted(enqueued, key=lambda job: job.job_id)
 
 
-def read_started(app: EchoMQ, queue: str, job_id: JobId) -> EnqueuedJob | None:
+def read_started(app: EchoMQ, keys: QueueKeys, job_id: JobId) -> EnqueuedJob | None:
     """Return a job that has just been claimed, or None if it was removed."""
-    row = app.jobs(queue).get_job(job_id)
-    return _decode_job(app, app.registry, queue, row, None) if isinstance(row, StoredJob) else None
+    row = state_of(app).backend.sync.runner.run(get_job(keys, job_id))
+    return _decode_job(app, app.registry, keys.queue, row, None) if isinstance(row, StoredJob) else None
 
 
 def _browse_waiting(app: EchoMQ, queue: str) -> Iterator[BrowsedJob]:

@@ -1,8 +1,8 @@
 """Run all ready jobs in the test's thread and report what happened.
 
 Such a run is called a *drain*, and implements `AppUnderTest.drain`. `Drain` claims jobs from the queues in turn, runs
-them and acknowledges them, until no job is ready. Before each claim, it does the maintenance that a worker does in the
-background, such as promoting due jobs and firing schedules.
+them and acknowledges them, until no job is ready. Before each claim, it asks the server whether maintenance is
+due that a worker would do in the background, such as promoting delayed jobs or firing schedules.
 
 A drain uses the worker's executor and acknowledgement code, but does not prefetch, renew leases or wait for delayed
 jobs. When an attempt ends, the executor chooses an *action*, such as to complete, retry or bury (dead-letter) the job.
@@ -16,7 +16,7 @@ import contextlib
 import threading
 from asyncio.events import _get_running_loop, _set_running_loop
 from asyncio.tasks import _enter_task, _leave_task
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
@@ -26,9 +26,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.errors import DrainLimitError
+from echomq._utils.event_loop import wait_event
 from echomq.app import EchoMQ, state_of
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK, ResultWait
-from echomq.engine.tasks.lifespans import DeclaredLifespan, LifespanResources
 from echomq.engine.tasks.retry import ControlFlow
 from echomq.engine.worker.ack.acker import AckVerdict, PendingAck, reject_result, send_ack
 from echomq.engine.worker.attempt.outcome import (
@@ -41,41 +41,36 @@ from echomq.engine.worker.attempt.outcome import (
     is_cancellation,
 )
 from echomq.engine.worker.attempt.state import Event, StopReason
-from echomq.engine.worker.cancellation import CancellationListener, CancellationTracker
+from echomq.engine.worker.cancellation import CancellationTracker
 from echomq.engine.worker.execution.dependencies import enter_lifespans
-from echomq.engine.worker.execution.executor import Executor
 from echomq.engine.worker.execution.features import WorkerResources
-from echomq.engine.worker.execution.invoke import TaskResolver
 from echomq.engine.worker.execution.thread_pool import ThreadPool
-from echomq.engine.worker.fetch.batch_tasks import Batcher
-from echomq.engine.worker.job import ActiveJob, ActiveJobSet
-from echomq.engine.worker.maintenance.hook_requests import HookRequestReader
+from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError, UsageError
-from echomq.features.events.worker import EventPublisher
-from echomq.features.history.worker import create_history_writer
 from echomq.features.limits.attempt import record_burial
-from echomq.features.queue_clients.jobs_aio import AsyncJobs
-from echomq.features.schedules.aio import register_schedules
-from echomq.features.schedules.scheduler import ScheduleFilter, Scheduler
 from echomq.protocol import Claimed, Completed, Completion, Dead, Paused, Scheduled
+from echomq.protocol.ack.calls import release
 from echomq.protocol.ack.records import Delayed, Released
+from echomq.protocol.claim.calls import new_claim_id, take
 from echomq.protocol.ids import JobId
-from echomq.protocol.records import Token
-from echomq.protocol.retention.calls import retention_policy
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.maintenance.calls import find_due
 from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.serialization.envelope import encrypt_payload, peek_task_name
 from echomq.serialization.results import without_task_mark
 from echomq.tasks import Task
-from echomq.wiring.attempt import QueueFeatures, create_queue_resources
+from echomq.testing.links import ServerLink
+from echomq.testing.queues import QueueWorker
+from echomq.testing.setup import DrainSetup
 
 A = TypeVar("A")
 R = TypeVar("R")
 
 # Use the longest possible lease, because leases are not renewed and a task may advance the clock by any amount.
 _LEASE_MS: Final = MAX_LEASE_MS
-_PUBLISH_TIMEOUT_MS: Final = 10_000
+_POLL_INTERVAL_S: Final = 0.01  # A running task may enqueue a job and wait for it.
 
 
 class InlinePool(ThreadPool):
@@ -241,40 +236,48 @@ class DrainReport:
 class Drain:
     """A single run over an application's queues. `AppUnderTest.drain` documents the arguments."""
 
+    _resources: WorkerResources
+
     def __init__(
         self,
         app: EchoMQ,
+        setup: DrainSetup,
         queues: Callable[[], Sequence[str]],
         options: WorkerOptions,
         *,
         limit: int,
         clock: Clock,
         rng: RandomSource,
-        on_start: Callable[[str, JobId], None],
+        server: ServerLink,
+        on_start: Callable[[QueueKeys, JobId], None],
     ) -> None:
         self._app = app
+        self._state = state_of(app)
+        self._setup = setup
         self._get_queue_names = queues
         self._options = options
         self._limit = limit
         self._clock = clock
         self._rng = rng
+        self._server = server
         self._on_start = on_start
-        self._queues: list[_DrainedQueue] = []
+        self._stack = contextlib.AsyncExitStack()
+        self._shards: deque[QueueKeys] = deque()  # In the order of their next turns.
+        self._workers: dict[str, QueueWorker] = {}
         self._started = 0
         self._job_finished = asyncio.Event()
-        self._unacked: list[tuple[_DrainedQueue, ActiveJob, AckAction]] = []
+        self._unacked: list[tuple[QueueWorker, ActiveJob, AckAction]] = []
         self._attempts: list[DrainedAttempt] = []
         self._error_ids: set[int] = set()
 
-    async def run(self, lifespans: Sequence[DeclaredLifespan], *, stop_on_error: bool) -> DrainReport:
+    async def run(self, *, stop_on_error: bool) -> DrainReport:
         """Run jobs until none is ready. Errors from tasks are returned in the report, not raised."""
-        state_of(self._app).registry.check()
-        state_of(self._app).periodic_registry.check()
-        async with contextlib.AsyncExitStack() as stack:
-            resources = await self._set_up(lifespans, stack)
+        self._setup.check()
+        async with self._stack:
+            await self._set_up()
             try:
                 while not (stop_on_error and self._error_ids):
-                    await self._add_queues(resources, stack)  # A job may have enqueued on another queue.
+                    await self._add_queues()  # A job may have enqueued on another queue.
                     await self._fill_slots()
                     if not self._is_busy():
                         break
@@ -282,62 +285,60 @@ class Drain:
                 while self._is_busy():
                     await self._wait_and_ack()
                 await self._release_collected()
-                for queue in self._queues:  # The last job may have caused workflow nodes to be skipped.
+                for queue in self._workers.values():  # The last job may have caused workflow nodes to be skipped.
                     await queue.run_requested_hooks()
             except BaseException:
                 await self._abort()
                 raise
             finally:
-                for queue in self._queues:
-                    queue.executor.close()
-                    await queue.features.output.close(_PUBLISH_TIMEOUT_MS / 1000)
-                    if queue.events is not None:
-                        await queue.events.close(timeout_ms=_PUBLISH_TIMEOUT_MS)
+                for queue in self._workers.values():
+                    await queue.close()
         return DrainReport(tuple(self._attempts))
 
-    async def _set_up(self, lifespans: Sequence[DeclaredLifespan], stack: contextlib.AsyncExitStack) -> WorkerResources:
-        app = self._app
-        stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(_WaitCheck(self._options.concurrency)))
-        # Skip a lifespan with `queues` if the test has overridden the class that it provides. For example, a test that
-        # replaces a machine learning model does not want the real model to be loaded.
-        overrides = app.registry.dependency_overrides
-        lifespan_resources = LifespanResources(
-            each for each in lifespans if not (each.queues and each.annotated_class() in overrides)
-        )
-        await enter_lifespans(lifespan_resources, self._get_queue_names(), stack)
-        return WorkerResources(
-            resolver=TaskResolver(app.registry, lifespan_resources),
+    def acknowledge(self, worker: QueueWorker, job: ActiveJob, action: AckAction) -> None:
+        """Have `run` send a job's action to the server."""
+        self._unacked.append((worker, job, action))
+        self._job_finished.set()
+
+    def free_slot(self) -> None:
+        """Have `run` start another job."""
+        self._job_finished.set()
+
+    async def _set_up(self) -> None:
+        self._stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(_WaitCheck(self._options.concurrency)))
+        lifespan_resources = self._setup.create_lifespan_resources()
+        if lifespan_resources.skipped:
+            await enter_lifespans(lifespan_resources, self._get_queue_names(), self._stack)
+        self._resources = WorkerResources(
+            resolver=self._setup.get_resolver(lifespan_resources),
             threads=InlinePool(),
-            server_clock=state_of(app).session.server_clock,
+            server_clock=self._state.session.server_clock,
             stats=WorkerStats(),
             options=self._options,
             rng=self._rng,
             lifespan_resources=lifespan_resources,
-            middleware=state_of(app).middleware,
+            middleware=self._state.middleware,
         )
 
-    async def _add_queues(self, resources: WorkerResources, stack: contextlib.AsyncExitStack) -> None:
-        app, known = self._app, {queue.name for queue in self._queues}
-        names = [name for name in self._get_queue_names() if name not in known]
-        await enter_lifespans(resources.lifespan_resources, names, stack)
-        added = [
-            _DrainedQueue(app, shard, resources, self._unacked, self._job_finished)
-            for name in names
-            for shard in await app.ajobs(name).shards()
-        ]
-        self._queues += added
+    async def _add_queues(self) -> None:
+        known = {keys.queue for keys in self._shards}
+        if not (names := [name for name in self._get_queue_names() if name not in known]):
+            return
+        await enter_lifespans(self._resources.lifespan_resources, names, self._stack)
         for name in names:
-            await state_of(app).backend.aio.limits.store(name)
-            if policy := state_of(app).policy_of(name):
-                for shard in await app.ajobs(name).shards():
-                    await state_of(app).session.aio.run(retention_policy(shard.keys, policy))
-            if schedules := [periodic.to_schedule() for periodic in state_of(app).periodic_registry.for_queue(name)]:
-                await register_schedules(app.aschedules(name), schedules)
-        if trackers := [CancellationTracker(queue.resources, queue.executor) for queue in added]:
-            await stack.enter_async_context(CancellationListener(trackers, state_of(app).session))
+            shards = await self._state.backend.aio.directory.list_keys(name)
+            await self._setup.store_declarations(name, shards)
+            self._shards += shards
+
+    async def _get_worker(self, keys: QueueKeys) -> QueueWorker:
+        if (worker := self._workers.get(keys.wire_name)) is None:
+            worker = self._workers[keys.wire_name] = QueueWorker(self._app, keys, self._resources, self._clock, self)
+            tracker = CancellationTracker(worker.resources, worker.executor)
+            await self._stack.enter_async_context(self._server.listen(tracker))
+        return worker
 
     def _running_count(self) -> int:
-        return sum(len(queue.executor.running) for queue in self._queues)
+        return sum(len(queue.executor.running) for queue in self._workers.values())
 
     def _has_free_slot(self) -> bool:
         # A job keeps its slot until it is acknowledged. Otherwise another job could start after a job has failed, but
@@ -350,27 +351,63 @@ class Drain:
     async def _fill_slots(self) -> None:
         """Start jobs from the queues in round-robin order, until all slots are used or all queues are empty."""
         empty_queues = 0
-        while empty_queues < len(self._queues) and self._has_free_slot():
-            queue = self._queues.pop(0)
-            self._queues.append(queue)
-            claimed = await queue.claim()
-            if claimed is None:
-                empty_queues += 1
-            else:
-                empty_queues = 0
-                await self._start(queue, claimed)
-        for queue in self._queues:  # No more jobs are ready, so waiting for `max_wait` would not fill a batch.
+        while empty_queues < len(self._shards) and self._has_free_slot():
+            keys = self._shards[0]
+            self._shards.rotate(-1)
+            empty_queues = 0 if await self._poll(keys) else empty_queues + 1
+        for queue in self._workers.values():  # No more jobs are ready, so waiting for `max_wait` would fill no batch.
             while self._has_free_slot() and queue.batcher.flush_oldest():
                 pass
 
-    async def _start(self, queue: "_DrainedQueue", claimed: Claimed) -> None:
+    async def _poll(self, keys: QueueKeys) -> bool:
+        """Do a queue's maintenance and start its next job. Return whether there was a job."""
+        subscription = self._state.middleware.subscription
+        if subscription.ticks or subscription.discards:  # First, since a job only waits a limited time for its hook.
+            await (await self._get_worker(keys)).run_requested_hooks()
+        version = self._server.read_version(keys)
+        if version == self._server.idle_versions.get(keys.wire_name):
+            return False
+        await self._run_maintenance(keys)
+        if await self._start_next_job(keys):
+            return True
+        self._server.idle_versions[keys.wire_name] = version
+        return False
+
+    async def _run_maintenance(self, keys: QueueKeys) -> None:
+        """Do the work that may make a job ready. Most of the time, the server reports none."""
+        connections = self._state.session.aio
+        # `find_due` does not cover the limits of tasks.
+        if await connections.command("EXISTS", keys.gates, keys.gate_rules, keys.gate_pauses, key=keys.gates):
+            limiters = (await self._get_worker(keys)).features.limiters
+            while await limiters.sweep():
+                pass
+        if 0 in (await connections.run(find_due(keys))).values():
+            await (await self._get_worker(keys)).run_due_work()
+
+    async def _start_next_job(self, keys: QueueKeys) -> bool:
+        """Claim and start a job. Return False if the queue is empty or paused."""
+        runner = self._state.backend.aio.runner
+        while True:
+            taken = await runner.run(take(keys, lease_ms=_LEASE_MS, size=1, claim_id=new_claim_id()))
+            if isinstance(taken, Paused):
+                return False
+            if taken.jobs:
+                queue = await self._get_worker(keys)
+                queue.resources.fetch.ruled_tasks = taken.ruled_tasks
+                await self._start(queue, taken.jobs[0])
+                return True
+            if not taken.more or taken.full:
+                return False
+
+    async def _start(self, queue: QueueWorker, claimed: Claimed) -> None:
+        keys = queue.resources.keys
         if self._started >= self._limit:
-            await queue.jobs.consumer.release(claimed.job_id, claimed.token)
+            await queue.resources.run(release, claimed.job_id, claimed.token)
             raise DrainLimitError(self._started)
         self._started += 1
-        self._on_start(queue.name, claimed.job_id)
+        self._on_start(keys, claimed.job_id)
         deadline_ms = self._clock.monotonic_ms() + _LEASE_MS
-        job = ActiveJob.from_claim(claimed, deadline_ms=deadline_ms, queue=queue.name)
+        job = ActiveJob.from_claim(claimed, deadline_ms=deadline_ms, queue=keys.queue)
         # The client that claimed the job has decrypted the payload. A worker's claim does not do that, so the executor
         # expects an encrypted payload.
         if queue.resources.keyring.expects_encryption and job.payload:
@@ -389,30 +426,26 @@ class Drain:
             await self._ack(*self._unacked.pop(0))
 
     def _cancel_collected(self) -> None:
-        for queue in self._queues:
+        for queue in self._workers.values():
             for job in list(queue.batcher.jobs()):
                 queue.executor.stop(job, Event.RELEASE, "the drain has ended")
 
     async def _wait_and_ack(self) -> None:
-        """Wait for a job to finish, then acknowledge all finished jobs."""
+        """Wait for a job to finish, or until it is time to poll for a free slot. Acknowledge all finished jobs."""
         if not self._unacked:
             self._job_finished.clear()
-            await self._job_finished.wait()
+            await wait_event(self._job_finished, _POLL_INTERVAL_S if self._has_free_slot() else None)
         while self._unacked:
             await self._ack(*self._unacked.pop(0))
 
-    async def _ack(self, queue: "_DrainedQueue", job: ActiveJob, action: AckAction) -> None:
+    async def _ack(self, queue: QueueWorker, job: ActiveJob, action: AckAction) -> None:
         queue.resources.active.discard([job])
         verdict, max_bytes = None, queue.resources.max_payload_bytes
         if isinstance(action, Completion) and action.result is not None and len(action.result) > max_bytes:
             action = reject_result(job, action.result, max_bytes)
         await job.before_ack()
         if job.lease.lost_reason is None:
-            state = state_of(self._app)
-            history = create_history_writer(
-                state.policy_of(queue.name), self._clock, state.registry.keyring, is_enabled=state.records_history
-            )
-            verdict = await send_ack(queue.resources, PendingAck(job, action), history)
+            verdict = await send_ack(queue.resources, PendingAck(job, action), queue.history)
             if queue.events is not None:
                 queue.events.job_acknowledged(job, action, verdict)
             for attachment in job.attachments:
@@ -423,12 +456,11 @@ class Drain:
             if isinstance(action, BlockAction):  # Not an attempt: a `limit` kept the job from starting.
                 self._started -= 1
                 return
-            await queue.features.workflows.advance()  # Even if the drain stops here, workflows reflect the outcome.
-            if isinstance(verdict, Completed):
-                queue.executor.hooks.dispatch_success([job])
-            elif isinstance(verdict, Scheduled | Dead):
-                queue.executor.hooks.dispatch_failure(job, action, is_dead=isinstance(verdict, Dead))
-            await queue.executor.hooks.wait_idle()
+            # Hooks have to see the outcome in the job's workflow, and a failure may end the drain. For any other job,
+            # the maintenance before the next claim is soon enough.
+            if job.attachments or not isinstance(verdict, Completed):
+                await queue.features.workflows.advance()
+            await queue.run_outcome_hooks(job, action, verdict)
         error = None if issubclass(type(job.error), ControlFlow) else job.error
         attempt = _describe_attempt(job, action, verdict, error)
         is_batched = job.request is not None and job.request.definition.batch is not None
@@ -442,12 +474,12 @@ class Drain:
     async def _abort(self) -> None:
         """Cancel the running jobs, and release those that stop within `cancel_timeout`."""
         self._cancel_collected()
-        for queue in self._queues:
+        for queue in self._workers.values():
             for job in list(queue.executor.running):
                 queue.executor.stop(job, Event.RELEASE, "the drain was interrupted")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._options.cancel_timeout_ms / 1000):
-                for queue in self._queues:
+                for queue in self._workers.values():
                     await queue.executor.wait_idle()
         with contextlib.suppress(EchoMQError):  # Do not mask the exception that interrupted the drain.
             while self._unacked:
@@ -469,98 +501,6 @@ class _WaitCheck(NamedTuple):
         # An async task does not block the drain, so the awaited job can run if there is a second slot.
         if self.concurrency == 1:
             self.check(wait)
-
-
-class _DrainedQueue:
-    """The client, executor and scheduler for one queue, or for one shard of it.
-
-    The executor calls `limit_wait`, `dequeue`, `acknowledge` and `free_slot`, which a worker would otherwise provide.
-    """
-
-    def __init__(
-        self,
-        app: EchoMQ,
-        jobs: AsyncJobs,
-        resources: WorkerResources,
-        unacked: list[tuple["_DrainedQueue", ActiveJob, AckAction]],
-        job_finished: asyncio.Event,
-    ) -> None:
-        self.name = name = jobs.queue
-        self.jobs = jobs
-        self._unacked = unacked
-        self._job_finished = job_finished
-        self.resources = queue = create_queue_resources(app, jobs.keys, ActiveJobSet())
-        self.features = QueueFeatures(app, queue, resources, None)
-        self.events = EventPublisher(queue.runner, queue.keys) if state_of(app).publishes_events else None
-        observers = [self.events] if self.events else []
-        self.executor = Executor(resources, queue, self.features.attempts, self, observers, keeps_locals=True)
-        self.batcher = Batcher(resources, self.executor, self.executor.start, uses_timers=False)
-        self._options = resources.options
-        self._hook_requests = HookRequestReader(queue, self.executor.hooks, self.executor.resolver)
-        declared = {periodic.name for periodic in state_of(app).periodic_registry.for_queue(name)}
-        self._scheduler = Scheduler(
-            state_of(app).backend.aio.create_firer(jobs.keys),
-            resources.stats,
-            batch_size=self._options.maintenance_batch_size,
-            schedule_filter=ScheduleFilter(name, declared, app.registry.names),
-        )
-
-    def limit_wait(self) -> None:
-        """Do nothing, since no other worker could start the job."""
-
-    def dequeue(self, job: ActiveJob) -> None:
-        """Take a stopped job out of its batch."""
-        self.batcher.remove(job)
-
-    def acknowledge(self, job: ActiveJob, action: AckAction) -> None:
-        """Pass a job's action to the drain."""
-        self._unacked.append((self, job, action))
-        self._job_finished.set()
-
-    def free_slot(self, job: ActiveJob) -> None:
-        """Let the drain start another job."""
-        self._job_finished.set()
-
-    async def claim(self) -> Claimed | None:
-        """Claim the next job that is due, or return None if the queue is empty or paused."""
-        await self._run_maintenance()
-        while True:
-            taken = await self.jobs.consumer.take(lease_ms=_LEASE_MS, size=1)
-            if isinstance(taken, Paused):
-                return None
-            if taken.jobs:
-                self.resources.fetch.ruled_tasks = taken.ruled_tasks
-                return taken.jobs[0]
-            if not taken.more or taken.full:
-                return None
-
-    async def _run_maintenance(self) -> None:
-        """Reap expired leases, promote due jobs, fire due schedules and advance workflows."""
-        options, has_more = self._options, True
-        await self.run_requested_hooks()  # First, since a job only waits a limited time for its hook.
-        while has_more:
-            reaped = await self.jobs.reap(
-                limit=options.maintenance_batch_size, max_attempts=options.max_attempts, max_crashes=options.max_crashes
-            )
-            if self.events is not None:
-                self.events.jobs_requeued(reaped.recovered)
-                for job_id in reaped.dead:
-                    self.events.job_reaped(ActiveJob(job_id, Token(0), None, None, self.name))
-            has_due_limiters = await self.features.limiters.sweep()
-            for job_id in reaped.dead:
-                self.features.limiters.record_dead(job_id)
-            await self.features.limiters.flush()
-            promoted = await self.jobs.promote(limit=options.maintenance_batch_size)
-            fired = await self._scheduler.step()
-            has_more = reaped.more or has_due_limiters or promoted.more or (fired.more and fired.moved)
-        await self.features.workflows.sweep()
-        await self.features.workflows.advance()
-        await self.run_requested_hooks()
-
-    async def run_requested_hooks(self) -> None:
-        """Run the hooks of the jobs that the server has created or discarded."""
-        while (await self._hook_requests.step()).more:
-            pass
 
 
 def _describe_attempt(

@@ -19,7 +19,7 @@ from echomq.engine.tasks.retry import ControlFlow
 from echomq.engine.worker.execution.ambient import adopt_flask_app, find_flask_app
 from echomq.errors import JobTimeoutError
 from echomq.features.transactions.deferred import CALLER_LOOP
-from echomq.testing.drain import DrainReport, hide_event_loop
+from echomq.testing.drain import DrainedAttempt, DrainReport, hide_event_loop
 
 _DEPTH: Final = ContextVar("echomq_drain_depth", default=0)
 """How many drains enclose the caller."""
@@ -38,7 +38,7 @@ class EagerRunner:
     """
 
     def __init__(self, drain: Callable[[int], Awaitable[DrainReport]]) -> None:
-        self.report = DrainReport()
+        self.attempts: list[DrainedAttempt] = []
         self.raise_errors = False
         self._drain = drain
         self._draining_loops: list[asyncio.AbstractEventLoop] = []
@@ -105,7 +105,7 @@ class EagerRunner:
 
         # Drain in an empty context. As in a worker, a job must not see the caller's request, span or step.
         report = await asyncio.create_task(drain(), context=Context())
-        self.report += report
+        self.attempts += report
         for attempt in report:
             if attempt.error is not None:
                 _log.error("%s", attempt, exc_info=attempt.error)

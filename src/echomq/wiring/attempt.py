@@ -90,7 +90,7 @@ class QueueFeatures:
             attach_workflow_node=attach_workflow_node,
             attach_limits=LimitChecker(queue, self.limiters, partial(accepts_by_name, shards=shard_count)).attach,
             may_block=self.limiters.may_block,
-            end_steps=partial(end_steps, queue, workflows(queue.keys.queue, queue.keys.shard)),
+            end_steps=lambda job: end_steps(queue, workflows(queue.keys.queue, queue.keys.shard), job),
             resume_output=self.output.resume,
             close=self.close,
         )

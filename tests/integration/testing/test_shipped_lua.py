@@ -20,9 +20,12 @@ app = EchoMQ()
 def remind() -> None: ...
 
 with memory_app(app) as test:
+    remind.options(delay=30).enqueue()
     remind.options(delay=60).enqueue()
-    assert len(test.drain()) == 0, "the job ran early"
-    test.clock.advance(60)
+    assert len(test.drain()) == 0
+    test.clock.advance(30)
+    assert len(test.drain()) == 1, "the job ran early"
+    test.clock.advance(30)
     assert len(test.drain()) == 1
 """
 

@@ -165,6 +165,11 @@ class LifespanResources:
             self._resources.append(resource)
             self._check_unique(resource)
 
+    @property
+    def values(self) -> list[object]:
+        """What each lifespan has yielded, or None for a lifespan that has not been entered."""
+        return [each.value for each in self._resources]
+
     def add(self, lifespan: DeclaredLifespan, value: object) -> None:
         """Record that a lifespan has been entered, and what it has yielded."""
         self.skipped.remove(lifespan)

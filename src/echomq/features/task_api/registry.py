@@ -78,7 +78,8 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
         """`queues`, and the other queues that this process has routed a registered task to."""
         definitions = [task.definition for task in self]
         definitions += [reference for reference in list(self._references.values()) if reference.name in self._by_name]
-        return frozenset(queue for definition in definitions for queue in (definition.queue, *definition.by_queue))
+        routed = [definition.by_queue for definition in definitions if definition.by_queue]
+        return frozenset([definition.queue for definition in definitions]).union(*routed)
 
     def reference(self, name: str, *, queue: str, version: int) -> TaskDefinition:
         """Return the definition for `EchoMQ.task_by_name`. Cached, because its codecs are slow to build."""

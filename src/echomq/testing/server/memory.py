@@ -9,12 +9,14 @@ dropping the keys that record their use.
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import takewhile
 from typing import Final
 
 from echomq.connector.resp import PubSubMessage
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, encode_args
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.scripts import load_script
 from echomq.testing.clock import FollowingClock, ManualClock
 from echomq.testing.server.commands import execute
@@ -28,6 +30,8 @@ OnMessage = Callable[[PubSubMessage], None]
 _RESULT_KEY: Final = re.compile(rb":(job:[^:]+:(result|output:end)|receipts:[^:]+|history(:\d+)?)$")
 # The keys that are dropped while `enforces_rates` is off: token buckets and quotas. `gate:` keys are for task limits.
 _RATE_KEY: Final = re.compile(rb"emq:\{[^}]+\}:(bucket|gate:bucket|gate:quota)(:|$)")
+# What a drain sends to find out whether a queue has work. If there is none, these leave the queue as it is.
+_POLLS: Final = frozenset({"find_due", "take"})
 _FINISHED_STATES: Final = (b"completed:", b"failed:", b"cancelled:")
 
 
@@ -51,12 +55,15 @@ class MemoryServer:
         self.enforces_rates = True
         self._store.is_dropped = lambda key: not self.enforces_rates and _RATE_KEY.match(key) is not None
         self._kept_workflows: dict[bytes, set[bytes]] = {}
+        self._changes: Counter[bytes] = Counter()  # The calls that may have changed each queue, by `_find_queue`.
         self._listeners: dict[OnMessage, set[bytes]] = {}
 
     def reply(self, call: Call[object]) -> Reply:
         """Execute a transition and return its undecoded reply. Error replies are returned, not raised."""
         script = load_script(call.transition, standalone=True)
         with LOCK:
+            if call.keys and call.transition.name not in _POLLS:
+                self._changes[_find_queue(call.keys[0])] += 1
             if call.transition.name == "schedule" and isinstance(self.clock, FollowingClock):
                 arguments, _ = call.transition.name_args(encode_args(call.args))
                 if arguments["mode"] == b"at":
@@ -65,8 +72,8 @@ class MemoryServer:
             # Scripts delete expired output and workflows, so keeping the keys past their TTL is not enough.
             if call.transition.name == "sweep_output" and not self.expires_results:
                 return 0
-            if call.transition.name == "sweep_workflows":
-                self._prepare_sweep(call.keys[0])
+            if call.transition.name == "sweep_workflows" and not self.expires_results:
+                self._keep_workflows(call.keys[0] + b"workflows")
             return self._interpreter.run(self._store, script, call.keys, call.args)
 
     def command(self, args: Iterable[Arg]) -> Reply:
@@ -74,6 +81,8 @@ class MemoryServer:
         words = encode_args(args)
         with LOCK:
             self._store.now_ms = self.clock.unix_ms()
+            if words[0] != b"EXISTS":
+                self._changes.update(_find_queue(word) for word in words if word.startswith(b"emq:{"))
             match words:
                 case [name, subcommand, channel] if (name.upper(), subcommand.upper()) == (b"PUBSUB", b"NUMSUB"):
                     return [channel, len(self._subscribers(channel))]
@@ -81,6 +90,20 @@ class MemoryServer:
                 return execute(self._store, *words)
             except NotImplementedError as error:
                 return ErrorReply(f"ERR {error}")
+
+    def read_version(self, keys: QueueKeys) -> object:
+        """Return a value that changes whenever a queue without work may have got some."""
+        return self._changes[_find_queue(keys.base)], self.clock.unix_ms(), self.expires_results, self.enforces_rates
+
+    def enable_expiry(self) -> None:
+        """Turn on `expires_results`, and make the finished workflows that were kept due for the next sweep."""
+        with LOCK:
+            self.expires_results, self._store.now_ms = True, self.clock.unix_ms()
+            while self._kept_workflows:
+                key, kept = self._kept_workflows.popitem()
+                due = self._store.get(key + b":due", SortedSet, create=True)
+                for workflow_id in sorted(kept - due.scores.keys()):  # One that was retried has a new due time.
+                    due.add(workflow_id, self._store.now_ms)
 
     def subscribe(self, on_message: OnMessage, channels: Iterable[bytes]) -> None:
         """Subscribe a callback to additional channels."""
@@ -95,20 +118,14 @@ class MemoryServer:
             elif on_message in self._listeners:
                 self._listeners[on_message].difference_update(channels)
 
-    def _prepare_sweep(self, base: bytes) -> None:
-        """Keep the `sweep_workflows` script from deleting finished workflows while `expires_results` is off.
+    def _keep_workflows(self, key: bytes) -> None:
+        """Keep the `sweep_workflows` script from deleting the finished workflows that are listed in `key`.
 
-        The script reads the sorted set `workflows:due`. Finished workflows are taken out of that set, and are put back
-        once expiry is turned on. `base` is the prefix of the queue's keys.
+        The script reads the sorted set `workflows:due`. Finished workflows are taken out of that set, and
+        `enable_expiry` puts them back.
         """
-        kept = self._kept_workflows.setdefault(base, set())
-        due = self._store.get(base + b"workflows:due", SortedSet, create=self.expires_results and bool(kept))
-        if self.expires_results:
-            for workflow_id in sorted(kept - due.scores.keys()):  # One that was retried has a new due time.
-                due.add(workflow_id, self._store.now_ms)
-            kept.clear()
-            return
-        listed = self._store.get(base + b"workflows", SortedSet).scores
+        kept = self._kept_workflows.setdefault(key, set())
+        due, listed = self._store.get(key + b":due", SortedSet), self._store.get(key, SortedSet).scores
         for _, workflow_id in list(takewhile(lambda item: item[0] <= self._store.now_ms, due.order)):
             if any(state + workflow_id in listed for state in _FINISHED_STATES):
                 due.remove(workflow_id)
@@ -122,3 +139,8 @@ class MemoryServer:
         for on_message in subscribers:
             on_message(PubSubMessage(channel=channel, payload=payload))
         return len(subscribers)
+
+
+def _find_queue(key: bytes) -> bytes:
+    """Return the part that all keys of a queue, or of one shard, have in common. A script stays within these keys."""
+    return key.partition(b"}")[0]

@@ -124,7 +124,7 @@ PROTECTED_ARGS = {
 
 # Raw commands bypass the table. These store nothing, or only read.
 HARMLESS_COMMANDS = {
-    *("DEL", "GET", "HGET", "INFO", "PEXPIRE", "PING", "PUBSUB", "TIME", "WAIT", "ZRANGE", "ZREM", "ZSCORE"),
+    *("DEL", "EXISTS", "GET", "HGET", "INFO", "PEXPIRE", "PING", "PUBSUB", "TIME", "WAIT", "ZRANGE", "ZREM", "ZSCORE"),
 }
 RAW_WRITES = {
     ("cli/doctor/collect.py", "EVAL"),  # A probe.
