@@ -14,10 +14,12 @@ from tools.budgets.imports import IMPORTS_SCENARIO, measure_imports
 from tools.budgets.lists import LISTS_SCENARIO, measure_lists
 from tools.budgets.measure import Breakdown, measure
 from tools.budgets.scenarios import SCENARIOS
+from tools.budgets.testing import TESTING_SCENARIOS, measure_testing
 
 BUDGETS = Path(__file__).with_name("budgets.json")
 STANDALONE_SCENARIOS: dict[str, Callable[[], Breakdown]] = {
     **{name: partial(measure_idle, name) for name in IDLE_SCENARIOS},
+    **{name: partial(measure_testing, name) for name in TESTING_SCENARIOS},
     IMPORTS_SCENARIO: measure_imports,
     LISTS_SCENARIO: measure_lists,
 }
