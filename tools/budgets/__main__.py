@@ -15,6 +15,7 @@ from tools.budgets.lists import LISTS_SCENARIO, measure_lists
 from tools.budgets.measure import Breakdown, measure
 from tools.budgets.scenarios import SCENARIOS
 from tools.budgets.testing import TESTING_SCENARIOS, measure_testing
+from tools.budgets.values import VALUES_SCENARIO, measure_values
 
 BUDGETS = Path(__file__).with_name("budgets.json")
 STANDALONE_SCENARIOS: dict[str, Callable[[], Breakdown]] = {
@@ -22,6 +23,7 @@ STANDALONE_SCENARIOS: dict[str, Callable[[], Breakdown]] = {
     **{name: partial(measure_testing, name) for name in TESTING_SCENARIOS},
     IMPORTS_SCENARIO: measure_imports,
     LISTS_SCENARIO: measure_lists,
+    VALUES_SCENARIO: measure_values,
 }
 """The scenarios that do their own counting."""
 ALL_SCENARIOS = (*SCENARIOS, *STANDALONE_SCENARIOS)

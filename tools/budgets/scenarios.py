@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
 
-from echomq import Backoff, Limit, Context
+from echomq import Backoff, Context, Limit
 
 LANES = 10
 ROWS = [
