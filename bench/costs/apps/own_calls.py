@@ -74,14 +74,14 @@ def drained(case: Case) -> Work:
 
 
 @functools.cache
-def _store_jobs(value: Value, count: int) -> list[Any]:
-    """Leave `count` pending jobs in the default queue, and some dead ones in another. Return the pending jobs."""
+def _store_jobs(value: Value, count: int) -> Any:
+    """Leave `count` pending jobs in the default queue, and some dead ones in another. Return the first handle."""
     for number in range(DEAD_JOBS):
         import_rows.options(queue="failing").enqueue(-number, value.content)
     with Worker(app, queues=["failing"]):
         while app.inspector().count("queue:failing state:dead") < DEAD_JOBS:
             time.sleep(0.05)
-    return list(import_rows.enqueue_many([(number, value.content) for number in range(count)]))
+    return import_rows.enqueue_many([(number, value.content) for number in range(count)])[0]
 
 
 def _on_stored_jobs(case: Case, call: Callable[[], object]) -> Work:
@@ -89,7 +89,7 @@ def _on_stored_jobs(case: Case, call: Callable[[], object]) -> Work:
 
 
 def status(case: Case) -> Work:
-    return _on_stored_jobs(case, lambda: _store_jobs(case.value, case.size)[0].status().state == "pending")
+    return _on_stored_jobs(case, lambda: _store_jobs(case.value, case.size).status().state == "pending")
 
 
 def search(case: Case, query: str) -> Work:
