@@ -56,6 +56,7 @@ def measure_values() -> Breakdown:
         "dataclasses": _count(list[Record], [Record(**row) for row in rich_rows]),
         "models": _count(list[Model], models),
         "large_model": _count(Page, Page(items=models)),
+        "unique_key": count_calls(lambda: ValueCodec(Any, "json", TypeRegistry()).canonicalize(rows)),
     }
 
 

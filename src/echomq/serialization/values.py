@@ -242,27 +242,35 @@ class ValueCodec:
             raise RandomizedValueError(f"{' or '.join(sorted(encoded_types))} is encoded differently each time")
         return canonical
 
-    def _canonicalize(self, value: Any, encoded_types: set[str]) -> bytes:
-        def canonicalize(part: object) -> bytes:
-            return self._canonicalize(part, encoded_types)
+    def _canonicalize(self, root: Any, encoded_types: set[str]) -> bytes:
+        join = msgspec.msgpack.encode
 
-        custom = self._types.find(type(value))
-        if custom is not None and custom.encode is not None:
-            encoded_types.add(custom.name)
-            kind, parts = custom.name, [canonicalize(custom.encode(value))]
-        elif isinstance(value, dict):
-            kind, parts = "dict", sorted(map(canonicalize, value.items()))
-        elif isinstance(value, set | frozenset):
-            kind, parts = "set", sorted(map(canonicalize, value))
-        elif isinstance(value, list | tuple):
-            kind, parts = "list", list(map(canonicalize, value))
-        elif (names := field_names(value)) is not None:
-            fields = dict(value) if is_pydantic_model(type(value)) else {n: getattr(value, n, UNSET) for n in names}
-            kind = type(value).__name__
-            parts = sorted(canonicalize(field) for field in fields.items() if field[1] is not UNSET)
-        else:
-            kind, parts = "", [self.encode_unchecked(value)]
-        return msgspec.msgpack.encode([kind, parts])
+        def canonicalize_pairs(pairs: Iterable[tuple[Any, Any]]) -> list[bytes]:
+            return sorted([join(("list", (canonicalize(key), canonicalize(item)))) for key, item in pairs])
+
+        def canonicalize(value: Any) -> bytes:
+            if type(value) in _SCALARS:
+                return join(("", (self._encode(value),)))
+            custom = self._types.find(type(value))
+            if custom is not None and custom.encode is not None:
+                encoded_types.add(custom.name)
+                kind, parts = custom.name, [canonicalize(custom.encode(value))]
+            elif isinstance(value, dict):
+                kind, parts = "dict", canonicalize_pairs(value.items())
+            elif isinstance(value, set | frozenset):
+                kind, parts = "set", sorted(map(canonicalize, value))
+            elif isinstance(value, list | tuple):
+                kind, parts = "list", list(map(canonicalize, value))
+            elif (names := field_names(value)) is not None:
+                is_model = is_pydantic_model(type(value))
+                fields = dict(value) if is_model else {name: getattr(value, name, UNSET) for name in names}
+                kind = type(value).__name__
+                parts = canonicalize_pairs(field for field in fields.items() if field[1] is not UNSET)
+            else:
+                kind, parts = "", [self.encode_unchecked(value)]
+            return join((kind, parts))
+
+        return canonicalize(root)
 
     def _decode(self, encoded: bytes | msgspec.Raw) -> Any:
         if find_tag(encoded) is None:
