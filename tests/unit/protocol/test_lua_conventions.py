@@ -67,7 +67,6 @@ LIFECYCLE_SHORTCUTS = {
 # These match `changes_life_cycle`, but the key is not a job's row.
 OTHER_WRITERS = {
     "campaign",  # the state of an election
-    "draft_workflow",  # the state of a workflow
     "obliterate",  # the keys that are left after delete_and_notify
     "chart_records",  # periods of the series
     "delete_expired",  # the keys that delete_at has listed

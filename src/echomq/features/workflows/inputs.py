@@ -4,7 +4,6 @@ A node's payload is written before those results exist, so it has a `NodeInput` 
 `NodeInput(node=2)` stands for the result of node 2, and `NodeInput(range=(0, 9, 1))` for a list of nine results.
 """
 
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
@@ -48,7 +47,7 @@ class NodeFailure:
 
 def result_nodes(inputs: Iterable[NodeInput]) -> list[int]:
     """Return the distinct indexes of the nodes whose results are needed, or raise `DecodeError`."""
-    return list(_count_uses(inputs))
+    return list(dict.fromkeys(_list_uses(inputs)))
 
 
 def failure_nodes(inputs: Iterable[NodeInput]) -> list[int]:
@@ -60,11 +59,15 @@ def check_repeats(
     inputs: Collection[NodeInput], nodes: Mapping[int, NodeInfo], failures: Mapping[int, NodeFailure]
 ) -> None:
     """Raise `DecodeError` if inputs repeat so much data that a small payload could exhaust the memory."""
-    uses = _count_uses(inputs)
-    uses.update(part.failure for part in _walk(inputs) if part.failure is not None)
+    uses = _list_uses(inputs)
+    if failures:
+        uses += [part.failure for part in _walk(inputs) if part.failure is not None]
+    if len(distinct := set(uses)) == len(uses):
+        return
     sizes = {index: len(node.result or b"") for index, node in nodes.items()}
     sizes.update((index, len(failure.error)) for index, failure in failures.items())
-    if sum((count - 1) * sizes.get(index, 0) for index, count in uses.items()) > _MAX_REPEATED_BYTES:
+    repeated_bytes = sum(sizes.get(index, 0) for index in uses) - sum(sizes.get(index, 0) for index in distinct)
+    if repeated_bytes > _MAX_REPEATED_BYTES:
         raise DecodeError(None, f"it repeats more than {_MAX_REPEATED_BYTES:,} bytes of a workflow's results")
 
 
@@ -111,22 +114,23 @@ def decode_output(output: bytes) -> NodeInput:
         raise DecodeError(None, f"invalid workflow output: {error}", kind="result") from error
 
 
-def _count_uses(inputs: Iterable[NodeInput]) -> Counter[int]:
-    """Count how often each node's result is used. Raises `DecodeError` for more than `MAX_NODES` uses in total."""
-    uses, total = Counter[int](), 0
+def _list_uses(inputs: Iterable[NodeInput]) -> list[int]:
+    """Return a node's index for each use of its result. Raises `DecodeError` for more than `MAX_NODES` uses."""
+    uses: list[int] = []
     for part in _walk(inputs):
         single = () if part.node is None else (part.node,)
         indexes = single if part.range is None else range(*part.range)
-        if (total := total + len(indexes)) > MAX_NODES:
+        if len(uses) + len(indexes) > MAX_NODES:
             raise DecodeError(None, f"it uses more than {MAX_NODES:,} results of a workflow")
-        uses.update(indexes)
+        uses += indexes
     return uses
 
 
 def _walk(inputs: Iterable[NodeInput]) -> Iterator[NodeInput]:
     for part in inputs:
         yield part
-        yield from _walk(part.items or ())
+        if part.items:
+            yield from _walk(part.items)
 
 
 def _encode_result(task: str, node: NodeInfo | None, encoding: Encoding) -> Raw | None:

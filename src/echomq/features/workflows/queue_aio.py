@@ -252,8 +252,9 @@ async def _draft_calls(
 ) -> list[Call[Submission]]:
     layouts: dict[str, ShardLayout] = {}
     for queue in {node.job.queue for node in nodes if node.job is not None}:
-        layouts[queue] = ShardLayout([QueueKeys(queue, keys.namespace)])
-        if router.directory is not None:
+        if router.directory is None:
+            layouts[queue] = ShardLayout([QueueKeys(queue, keys.namespace)])
+        else:
             layouts[queue] = await router.directory.get(queue)
     return draft_workflow(
         keys,

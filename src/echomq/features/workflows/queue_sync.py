@@ -253,8 +253,9 @@ def _draft_calls(
 ) -> list[Call[Submission]]:
     layouts: dict[str, ShardLayout] = {}
     for queue in {node.job.queue for node in nodes if node.job is not None}:
-        layouts[queue] = ShardLayout([QueueKeys(queue, keys.namespace)])
-        if router.directory is not None:
+        if router.directory is None:
+            layouts[queue] = ShardLayout([QueueKeys(queue, keys.namespace)])
+        else:
             layouts[queue] = router.directory.get(queue)
     return draft_workflow(
         keys,

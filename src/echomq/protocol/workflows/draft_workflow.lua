@@ -89,27 +89,17 @@ end
 local key = base_key .. 'workflow:' .. id
 redis.call('ZADD', base_key .. 'workflows:due', now_ms() + 3600000, id)
 if from == 0 then
-  redis.call(
-    'HSET',
-    key,
-    'state',
-    'draft',
-    'token',
-    submission_id,
-    'size',
-    total,
-    'waiting',
-    jobs,
-    'retention_ms',
-    retention_ms,
-    'name',
-    name,
-    'output',
-    output,
-    'e-1',
-    roots
-  )
-  redis.call('HDEL', key, 'awaits_stop') -- It may be left from a draft that this one replaces.
+  add('state', 'draft')
+  add('token', submission_id)
+  add('size', total)
+  add('waiting', jobs)
+  add('retention_ms', retention_ms)
+  add('name', name)
+  add('output', output)
+  add('e-1', roots)
+  if workflow then
+    redis.call('HDEL', key, 'awaits_stop') -- It may be left from the draft that this one replaces.
+  end
 end
 if has_always then
   -- An `always` node runs even after a cancellation, which therefore has to wait for the running jobs to stop.

@@ -10,8 +10,10 @@
 --@use call_in_chunks
 local loaded_workflows, workflows_by_id = {}, {}
 -- `token` identifies the submission that stored the workflow. `size` is the number of nodes, and `depth` the height of
--- the saved stack of work (see push_work). The last five fields count the nodes that have a job, by state.
-local workflow_header = { 'state', 'token', 'size', 'depth', 'waiting', 'enqueued', 'completed', 'failed', 'cancelled' }
+-- the saved stack of work (see push_work). A cancellation sets `reason`. The last five fields count the nodes that have
+-- a job, by state.
+local workflow_header =
+  { 'state', 'token', 'size', 'depth', 'reason', 'waiting', 'enqueued', 'completed', 'failed', 'cancelled' }
 
 local function load_workflow(base, id)
   if not workflows_by_id[id] then
@@ -109,7 +111,7 @@ local function save_workflow(workflow)
   -- `workflows:busy` lists the workflows that have work left, which `pump` continues. A repeated call may have written
   -- nothing so far (`count == 0`). It then deletes first, because at maxmemory ZADD is only allowed after another
   -- write.
-  if depth <= 0 or count == 0 then
+  if (depth <= 0 and workflow.changed.depth) or count == 0 then
     redis.call('ZREM', busy_key, workflow.id)
   end
   if depth > 0 then

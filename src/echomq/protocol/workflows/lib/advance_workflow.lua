@@ -24,14 +24,17 @@
 
 -- Read and cache a node. It has `needs` dependencies, of which `left` are unfinished, and its job belongs on the queue
 -- `target`. `cause` is the index of the node whose failure has reached this node, or '-1' if there is none.
-local function load_node(workflow, index, with_spec)
+local function load_node(workflow, index, has_succeeded)
   local node = workflow.nodes[index]
   if not node then
     local fields = { 'd' .. index, 's' .. index }
-    if with_spec then -- This saves remove_secrets a command.
-      fields[3] = 'p' .. index
+    if has_succeeded then -- This saves remove_secrets and notify_dependent a command each.
+      fields[3], fields[4] = 'p' .. index, 'e' .. index
     end
-    local definition, status, spec = unpack(redis.call('HMGET', workflow.key, unpack(fields)))
+    local definition, status, spec, dependents = unpack(redis.call('HMGET', workflow.key, unpack(fields)))
+    if has_succeeded then
+      workflow.fields[fields[4]] = dependents
+    end
     local trigger, needs, job, target = string.match(definition or '', '^(%Z*)%z(%Z*)%z(%Z*)%z(%Z*)%z')
     local state, left, cause = string.match(status or '', '^(%l+) (%d+) (%-?%d+)$')
     needs = needs and needs ~= '0' and string.find(needs, '^%d+$') and tonumber(needs) or 0
