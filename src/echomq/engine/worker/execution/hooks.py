@@ -198,13 +198,13 @@ class OutcomeHooks:
         await self._run(self._on_success, job, handed, Context(job, self._backend), result)
 
     async def _run(self, hooks: Sequence[_Hook], job: ActiveJob, handed: _HandedOver, *args: object) -> None:
-        hooks = await _find_remaining(hooks, handed)
+        async_hooks, sync_hooks = split_hooks(await _find_remaining(hooks, handed))
         CURRENT_JOB.set(job)
         sentry.enter_scope(job)
         raises = (asyncio.CancelledError, KeyboardInterrupt) if self._may_receive_ctrl_c else (asyncio.CancelledError,)
-        failures = await await_hooks(hooks, args, raises=raises)
-        if failures or not all(map(inspect.iscoroutinefunction, hooks)):
-            await self._runner.run(job, partial(call_hooks, hooks, args, failures))
+        failures = await await_hooks(async_hooks, args, raises=raises)
+        if failures or sync_hooks:
+            await self._runner.run(job, partial(call_hooks, sync_hooks, args, failures))
 
 
 def _hand_over(
@@ -232,12 +232,21 @@ def hook_name(hook: _Hook) -> str:
     return str(getattr(hook, "__qualname__", type(hook).__qualname__))
 
 
+def split_hooks(hooks: Sequence[_Hook]) -> tuple[list[_Hook], list[_Hook]]:
+    """Return the async hooks and the sync hooks, each in order."""
+    async_hooks: list[_Hook] = []
+    sync_hooks: list[_Hook] = []
+    for hook in hooks:
+        (async_hooks if inspect.iscoroutinefunction(hook) else sync_hooks).append(hook)
+    return async_hooks, sync_hooks
+
+
 async def await_hooks(
     hooks: Sequence[_Hook], args: Sequence[object], *, raises: tuple[type[BaseException], ...]
 ) -> _Failures:
-    """Run those of the hooks that are async, and return their exceptions, except those of the classes in `raises`."""
+    """Run async hooks, and return their exceptions, except those of the classes in `raises`."""
     failures: _Failures = []
-    for hook in filter(inspect.iscoroutinefunction, hooks):
+    for hook in hooks:
         try:
             copy_decimal_context()
             with new_flask_context():
@@ -250,17 +259,16 @@ async def await_hooks(
 
 
 def call_hooks(hooks: Sequence[_Hook], args: Sequence[object], failures: _Failures) -> None:
-    """Log what `await_hooks` has returned, which calls each exception's `__str__`. Then run the sync hooks."""
+    """Log what `await_hooks` has returned, which calls each exception's `__str__`. Then run sync hooks."""
     while failures:
         _log_hook_error(*failures.pop(0))
     for hook in hooks:
-        if not inspect.iscoroutinefunction(hook):
-            try:
-                copy_decimal_context()
-                with new_flask_context():
-                    hook(*args)
-            except BaseException as error:
-                _log_hook_error(hook, error)
+        try:
+            copy_decimal_context()
+            with new_flask_context():
+                hook(*args)
+        except BaseException as error:
+            _log_hook_error(hook, error)
 
 
 def _decode_result(job: ActiveJob, result: EncodedResult) -> object:

@@ -11,7 +11,6 @@ a thread of their own. `after_hooks` therefore never closes the database connect
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
-from inspect import iscoroutinefunction
 from typing import Any
 
 from echomq._utils.remote_errors import rebuild_exception
@@ -21,7 +20,7 @@ from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack, needs_
 from echomq.engine.worker import sentry
 from echomq.engine.worker.attempt.outcome import BuryAction, RetryAction
 from echomq.engine.worker.attempt.state import Event
-from echomq.engine.worker.execution.hooks import HookCall, await_hooks, call_hooks, hook_name
+from echomq.engine.worker.execution.hooks import HookCall, await_hooks, call_hooks, hook_name, split_hooks
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.tracebacks import clear_locals
 from echomq.features.task_processes.child.lifespans import ProcessLifespans
@@ -119,12 +118,12 @@ class KeptAttempts:
             args = (context, job.result)
         else:
             args = (context, rebuild_exception(call.error) if job.error is None and call.error else job.error)
-        hooks = self._find_hooks(call.hook)
+        async_hooks, sync_hooks = split_hooks(self._find_hooks(call.hook))
 
         async def run_async_hooks() -> list[tuple[_Hook, BaseException]]:
             sentry.enter_scope(job)  # Sentry's asyncio integration has given this asyncio task a copy.
-            return await await_hooks(hooks, args, raises=())
+            return await await_hooks(async_hooks, args, raises=())
 
-        failures = self._lifespans.run(run_async_hooks()) if any(map(iscoroutinefunction, hooks)) else []
-        call_hooks(hooks, args, failures)
+        failures = self._lifespans.run(run_async_hooks()) if async_hooks else []
+        call_hooks(sync_hooks, args, failures)
         call_hooks(self._after_hooks, (), [])
