@@ -28,6 +28,7 @@ from unittest.mock import patch
 
 from echomq import ConnectionOptions, EchoMQ, Worker
 from echomq._utils.clock import use_sources
+from echomq.workflows import chain
 from tests.support.callgrind import read_count, write_launcher
 from tests.support.connection import RawConnection
 from tests.support.servers import valkey_server
@@ -225,9 +226,14 @@ class Workload:
 
     def _drain_backlog(self) -> None:
         """Let the server and the loop take turns, so that every run fetches and acknowledges the same batches."""
-        jobs = self._scenario.jobs
+        jobs, length, task = self._scenario.jobs, self._scenario.chain_length, self._task
+        calls = [self._scenario.args(number) for number in range(jobs // length)]
         with self._meter.producing():
-            self._task.enqueue_many([self._scenario.args(number) for number in range(jobs)])
+            if length == 1:
+                task.enqueue_many(calls)
+            else:
+                for args in calls:
+                    chain(task.node(*args), *[task.node() for _ in range(length - 1)]).enqueue()
         self._enqueued += jobs
         for _ in range(MAX_BACKLOG_STEPS):
             with profiled(None):

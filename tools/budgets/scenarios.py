@@ -42,6 +42,7 @@ class Scenario:
         delays_acks: Whether the worker collects the acknowledgements of such jobs, instead of sending each at once.
         reads_results: Whether the producer reads the result of each job once the job has ended. Not in a backlog.
         counts_decodes: Whether to count how often each process decodes JSON.
+        chain_length: If above 1, a backlog consists of chains of this many jobs. The counts are still per job.
         jobs: The number of jobs in a sample.
         samples: The number of samples.
     """
@@ -55,6 +56,7 @@ class Scenario:
     delays_acks: bool = False
     reads_results: bool = False
     counts_decodes: bool = False
+    chain_length: int = 1
     jobs: int = 10
     samples: int = 12
 
@@ -68,6 +70,10 @@ async def _return_nothing_async(order_id: int) -> None:
 
 
 def _return_value(order_id: int) -> int:
+    return order_id
+
+
+async def _return_value_async(order_id: int) -> int:
     return order_id
 
 
@@ -124,6 +130,7 @@ SCENARIOS = {
     "keyed": _limited_backlog(Limit(concurrency=2, key="order_id"), lambda job: job % 100),
     "ordered": _limited_backlog(Limit(ordered=True, key="order_id"), lambda job: job % 100),
     "ordered-runs": _limited_backlog(Limit(ordered=True, key="order_id"), lambda job: job // 20),
+    "chain": Scenario(_return_value_async, flow=Flow.BACKLOG, chain_length=3, jobs=150, samples=4),
     "process": Scenario(_return_nothing, in_process=True, delays_acks=True),
     "progress": Scenario(_report_async, flow=Flow.BACKLOG, jobs=200, samples=4),
     "progress-process": Scenario(_report, in_process=True, delays_acks=True, samples=4),
