@@ -13,6 +13,7 @@ import os
 import platform
 import random
 import re
+import select
 import selectors
 import sys
 import tempfile
@@ -26,7 +27,7 @@ from types import FrameType
 from typing import Any, BinaryIO
 from unittest.mock import patch
 
-from echomq import ConnectionOptions, EchoMQ, Worker
+from echomq import ConnectionOptions, EchoMQ, Worker, WorkerOptions
 from echomq._utils.clock import use_sources
 from echomq.workflows import chain
 from tests.support.callgrind import read_count, write_launcher
@@ -41,6 +42,7 @@ ACK_DELAY_S = 0.1  # At least the time for which a worker delays acknowledgement
 WARM_UP_JOBS = 110  # A worker only delays acknowledgements after a second.
 BACKLOG_STEP_S = 0.001
 MAX_BACKLOG_STEPS = 20_000
+ITERATIONS_PER_PROCESS_JOB = 5  # Enough for the loop to claim a job, so that the worker finds the jobs short.
 STALL_S = 5  # After this long, the worker may be waiting for a timer, such as a backoff.
 TIMEOUT_S = 600
 
@@ -177,7 +179,8 @@ class Workload:
             self._task = app.task(name=name, **scenario.task_options)(scenario.function)
         else:
             self._task = app.task(name=name, executor="thread", **scenario.task_options)(run_in_thread)
-        self.worker = Worker(app)
+        pool_size = 1 if scenario.flow is Flow.BACKLOG else None  # How far a pool grows would depend on the machine.
+        self.worker = Worker(app, options=WorkerOptions(process_pool_size=pool_size))
         self.worker._prefers_task_processes = scenario.in_process  # noqa: SLF001 - as under `echomq worker`
 
     def measure(self) -> Breakdown:
@@ -191,6 +194,9 @@ class Workload:
                     samples.append(meter.sample(self._remove_dead_jobs))
         elif scenario.flow is Flow.BACKLOG:
             self._drain_backlog()
+            if scenario.delays_acks:
+                self._stepper.advance(WARM_UP_JOBS * JOB_INTERVAL_S)
+                self._drain_backlog()
             samples = [meter.sample(self._drain_backlog) for _ in range(scenario.samples)]
         else:
             self._run_jobs(WARM_UP_JOBS if scenario.delays_acks else None)
@@ -240,8 +246,22 @@ class Workload:
                 self._meter.wait_for_server()
                 if self._is_acknowledged():
                     return
+            if self._scenario.in_process:
+                self._finish_process_job()
             self._stepper.step(BACKLOG_STEP_S)
         raise TimeoutError("The worker did not drain the backlog.")
+
+    def _finish_process_job(self) -> None:
+        """If the task process has a job, let that job end, and wait until its result can be read."""
+        for _ in range(ITERATIONS_PER_PROCESS_JOB):
+            self._stepper.step(0)
+            with profiled(None):
+                self._meter.wait_for_server()
+        assert self.worker._pool is not None  # noqa: SLF001 - nothing public shows a single job
+        for process in self.worker._pool._processes:  # noqa: SLF001
+            if process._receiver is not None:  # noqa: SLF001
+                self._gate.write(b"1")
+                select.select([process._transport.get_extra_info("socket")], [], [], TIMEOUT_S)  # noqa: SLF001
 
     def _is_acknowledged(self) -> bool:
         stats = self.worker.stats

@@ -22,7 +22,7 @@ class Flow(Enum):
     """Each job ends before the next is enqueued. The task must be a `def` function."""
 
     BACKLOG = auto()
-    """All jobs of a sample are enqueued at once. The task must be async, because threads would vary the batches."""
+    """All jobs of a sample are enqueued at once. The task must not use threads, which would vary the batches."""
 
     REMOVAL = auto()
     """The jobs die one by one, and only their removal is counted."""
@@ -67,6 +67,10 @@ def _return_nothing(order_id: int) -> None:
 
 async def _return_nothing_async(order_id: int) -> None:
     pass
+
+
+def _store_none(order_id: int) -> Any:
+    """Have None stored as the result, like a task without a return annotation."""
 
 
 def _return_value(order_id: int) -> int:
@@ -132,6 +136,10 @@ SCENARIOS = {
     "ordered-runs": _limited_backlog(Limit(ordered=True, key="order_id"), lambda job: job // 20),
     "chain": Scenario(_return_value_async, flow=Flow.BACKLOG, chain_length=3, jobs=150, samples=4),
     "process": Scenario(_return_nothing, in_process=True, delays_acks=True),
+    "process-none": Scenario(_store_none, in_process=True, delays_acks=True, samples=4),
+    "process-drain": Scenario(
+        _return_nothing, flow=Flow.BACKLOG, in_process=True, delays_acks=True, jobs=200, samples=4
+    ),
     "progress": Scenario(_report_async, flow=Flow.BACKLOG, jobs=200, samples=4),
     "progress-process": Scenario(_report, in_process=True, delays_acks=True, samples=4),
     "steps": Scenario(_run_steps_async, flow=Flow.BACKLOG, jobs=50, samples=4),
