@@ -257,6 +257,15 @@ def test_later_submission_replaces_an_abandoned_one(driver: Driver) -> None:
     assert (driver.claim(), driver.states()) == ({J1}, "enqueued")
 
 
+def test_cancellation_does_not_wait_for_the_cleanup_of_a_replaced_draft(driver: Driver) -> None:
+    driver.run(*draft(driver.keys, [node(2), node(3, 0, trigger=Trigger.ALWAYS)], submission_id=b"abandoned"))
+    driver.submit([node(1)])
+    assert driver.claim() == {J1}
+    assert driver.run(cancel_workflow(driver.keys, WORKFLOW))
+    driver.pump()
+    assert driver.info().state is WorkflowState.CANCELLED
+
+
 def test_submitting_again_never_reruns_or_waits_for_finished_nodes(driver: Driver, case: Case) -> None:
     driver.submit(CHORD)
     for job_id in (J1, J2, J3):
