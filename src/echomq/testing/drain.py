@@ -36,6 +36,7 @@ from echomq.engine.worker.attempt.outcome import (
     BlockAction,
     BuryAction,
     DeferAction,
+    ReleaseAction,
     RetryAction,
     describe_timeout,
     is_cancellation,
@@ -453,7 +454,8 @@ class Drain:
             if isinstance(action, BuryAction):
                 record_burial(queue.features.limiters, job)
             await queue.features.limiters.flush()
-            if isinstance(action, BlockAction):  # Not an attempt: a `limit` kept the job from starting.
+            # Not an attempt: a `limit` kept the job from starting, or its next claim rejects its large arguments.
+            if isinstance(action, BlockAction) or (isinstance(action, ReleaseAction) and action.unread):
                 self._started -= 1
                 return
             # Hooks have to see the outcome in the job's workflow, and a failure may end the drain. For any other job,

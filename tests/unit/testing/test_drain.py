@@ -552,3 +552,16 @@ async def test_worker_falls_back_to_polling_in_memory(test: MemoryApp) -> None:
     handle = await task.aenqueue()
     await worker.arun()
     assert await handle.aresult(timeout=1) == "done"
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_large_invalid_arguments_are_reported_as_one_attempt(test: MemoryApp, *, is_async: bool) -> None:
+    def total(numbers: list[int]) -> None: ...
+
+    async def atotal(numbers: list[int]) -> None: ...
+
+    test.app.task(name="total")(atotal if is_async else total)
+    test.app.task_by_name("total").enqueue(numbers=["one"] * 2_000)
+    [attempt] = test.drain(raise_errors=False, limit=1)
+    assert (attempt.outcome, attempt.attempt) == (AttemptOutcome.DEAD, 1)
+    assert isinstance(attempt.error, DecodeError)

@@ -115,7 +115,7 @@ class ReleaseAction(Struct, frozen=True, tag=True):
     crashed: bool = False
     """Whether the job's task process was killed, possibly for the memory of other jobs. Counts toward `max_crashes`."""
     unread: bool = False
-    """Whether the job has not started after all: its task process died before reading it, or could not decode it."""
+    """Whether the job has not started after all: its task process died before reading it, or late decoding failed."""
 
 
 AckAction = Completion | RetryAction | DeferAction | BlockAction | BuryAction | ReleaseAction

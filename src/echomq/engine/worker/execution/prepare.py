@@ -359,7 +359,7 @@ class JobPreparer:
         try:
             job.request = self._resolver.decode(job.payload, None, (request.envelope, request.encoding))
         except DecodeError:
-            raise EndAttempt(ReleaseAction()) from None
+            raise EndAttempt(ReleaseAction(unread=True)) from None
         finally:
             job.lease.record_state(_WAITING)
 
