@@ -395,8 +395,9 @@ class JobPreparer:
         try:
             if job.ciphertext is not None:
                 self._check_authentic(job)
-            check, is_late = self._require_thread_for_callbacks, self._can_decode_late if may_decode_late else None
-            job.set_request(job.request or self._resolver.decode(job.payload, check, opened, is_late))
+            check = self._require_thread_for_callbacks
+            skips_arguments = self._can_decode_late if may_decode_late else None
+            job.set_request(job.request or self._resolver.decode(job.payload, check, opened, skips_arguments))
             return self._finish_decoding(job, info)
         except _NeedsThreadError as needs_thread:
             job.task_name, job.timeout_ms = needs_thread.args
