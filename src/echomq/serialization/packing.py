@@ -96,8 +96,9 @@ class Packer:
         custom = self._types.find(cls)
         if custom is None:
             return self._pack_object(value)
-        packed = self._pack_object(value) if custom.encode is None else self.pack(custom.encode(value))
-        return tagged(custom.name, packed)
+        if custom.encode is None:
+            return tagged(custom.name, self._pack_object(value))
+        return tagged(custom.name, self._with_model_checks().pack(custom.encode(value)))
 
     def unpack(self, value: Any) -> Any:
         """Restore the tagged values in decoded data, in place, or raise `InvalidValueError`."""
@@ -118,6 +119,10 @@ class Packer:
                     error.path = f"[{key!r:.50}]{error.path}"
                     raise
         return value
+
+    def _with_model_checks(self) -> "Packer":
+        """Return the packer for a set's items or an encoder's output, which `check_equivalent` does not look into."""
+        return self if self._checks_models else Packer(self._types, self._encoding, self._convert, self._fallback)
 
     def _unpack_column(self, parts: Column, path: str = "") -> Column:
         """Unpack the items of a list, or what each of those items has at `path`. Rows are unpacked in place."""
@@ -230,9 +235,10 @@ class Packer:
                 problem = f"{type_name(value)} can have several values per key"
                 raise InvalidValueError(f"{problem}. Use `dict(value.items())` or `dict(value.lists())` instead")
             return self._pack_dict(value)
-        items = self._pack_column(list(value))
+        is_set = isinstance(value, set | frozenset)
+        items: Any = (self._with_model_checks() if is_set else self).pack(list(value))
         # Records are unpacked as dicts, which cannot be in a set. Store a plain list, which the annotation converts.
-        if isinstance(value, set | frozenset) and any(type(item) is dict and TAG_KEY not in item for item in items):
+        if is_set and any(type(item) is dict and TAG_KEY not in item for item in items):
             return items
         return next((tagged(tag, items) for base, tag in COLLECTION_TAGS if isinstance(value, base)), items)
 

@@ -30,10 +30,7 @@ from echomq._utils.declaration import Declaration
 from echomq._utils.validation import is_zone_name
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
-from echomq.serialization.codecs import (
-    SCALAR_TYPES,
-    type_name,
-)
+from echomq.serialization.codecs import SCALAR_TYPES, type_name
 from echomq.serialization.columns import Column
 from echomq.serialization.hashing import check_keys
 from echomq.serialization.models import ModelFields, is_pydantic_model

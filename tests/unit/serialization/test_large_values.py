@@ -258,3 +258,27 @@ def test_overridden_methods_of_a_model_are_used() -> None:
 
     codec = ValueCodec(list[Wrapped], "json", TypeRegistry())
     assert codec.encode([Wrapped(number=1)]) == b'[{"number":1,"version":2}]'
+
+
+class Meeting(pydantic.BaseModel, frozen=True):
+    at: datetime
+
+
+BERLIN_MEETING = Meeting(at=NOON.astimezone(ZoneInfo("Europe/Berlin")))
+
+
+@all_encodings
+def test_model_in_a_set_keeps_its_time_zone(encoding: Encoding) -> None:
+    assert repr(send(set[Meeting], {BERLIN_MEETING}, encoding)) == repr({BERLIN_MEETING})
+
+
+@all_encodings
+def test_model_that_an_encoder_returns_keeps_its_time_zone(encoding: Encoding) -> None:
+    @dataclass
+    class Calendar:
+        meeting: Meeting
+
+    types = TypeRegistry()
+    types.add(Calendar, encode=lambda calendar: calendar.meeting, decode=lambda fields: Calendar(Meeting(**fields)))
+    value = (Meeting(at=NOON), Calendar(BERLIN_MEETING))
+    assert repr(send(tuple[Meeting, Calendar], value, encoding, types)[1]) == repr(value[1])
