@@ -162,8 +162,8 @@ def return_hint(function: Callable[..., object]) -> ResultOf:
         return ResultOf(function)
     plain = function.__func__ if type(function) is MethodType else function
     try:
-        # The cache would keep the variables of a nested function alive.
-        if type(plain) is FunctionType and "<locals>" not in plain.__qualname__:
+        # The cache would keep the variables of a nested function alive. `functools.wraps` replaces `__qualname__`.
+        if type(plain) is FunctionType and "<locals>" not in plain.__code__.co_qualname:
             with suppress(UnresolvedHintError):
                 return _cached_return_hint(plain)
         return ResultOf(resolve_hints(function, ["return"], {}).get("return", Any))

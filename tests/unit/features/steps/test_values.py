@@ -1,11 +1,12 @@
 """What a task gets back from a step: results that no annotation describes, and copies of exceptions."""
 
 import sys
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import Decimal
 from enum import Enum, StrEnum
-from functools import partial
+from functools import partial, wraps
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -257,3 +258,11 @@ def test_copy_keeps_nested_exceptions_and_a_message_that_needs_a_dropped_attribu
     assert isinstance(copy, WrapperError)
     assert (type(copy).__name__, str(copy)) == ("WrapperError", "status 402")
     assert (type(copy.original), copy.original.args) == (FileNotFoundError, (2, "missing"))
+
+
+def test_wrapper_that_a_job_creates_is_not_kept_alive() -> None:
+    wrapper = wraps(any_result)(lambda: None)
+    return_hint(wrapper)
+    reference = weakref.ref(wrapper)
+    del wrapper
+    assert reference() is None
