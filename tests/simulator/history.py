@@ -468,13 +468,13 @@ class ClockTrial(Record, kw_only=True):
     Attributes:
         ticks: The schedule, tick, job id and idempotency key of each run of a schedule's job.
         lost_runs: How often a worker was killed or replaced while it had the job that never ends.
-        reaps: For each reap, when its worker had last read the server's clock, and when it ran.
+        reaps: For each reap, when its worker had first and last read the server's clock, and when it ran.
     """
 
     jump: Jump
     ticks: list[tuple[str, float, str, str]] = []
     lost_runs: int = 0
-    reaps: list[tuple[float, float]] = []
+    reaps: list[tuple[float, float, float]] = []
     times: dict[str, list[float]] = {}
     findings: list[str] = []
     has_records: bool = False

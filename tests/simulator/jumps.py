@@ -71,7 +71,7 @@ class JumpSimulation:
         self._workers: dict[Process, Worker] = {}
         self._lease_holder: Process | None = None
         self._turns: dict[tuple[str, int], str] = {}
-        self._checked_at: dict[str, float] = {}
+        self._clock_checks: dict[str, list[float]] = {}
         self._server.after_script = self._record_reap
 
     def run(self) -> None:
@@ -90,9 +90,10 @@ class JumpSimulation:
 
     def _record_reap(self, now: float, process: str, transition: str) -> None:
         if transition == "check_clock":
-            self._checked_at[process] = now
+            self._clock_checks.setdefault(process, []).append(now)
         elif transition == "reap":
-            self._trial.reaps.append((self._checked_at.get(process, 0), now))
+            checks = self._clock_checks.get(process, [0])
+            self._trial.reaps.append((checks[0], checks[-1], now))
 
     def _create_app(self) -> EchoMQ:
         app = EchoMQ("unix:///simulated", retention={"*": {"failed": 1800}})

@@ -49,12 +49,17 @@ def work_continues_after_a_clock_jump(facts: Facts) -> Iterator[str]:
 
 
 def _has_raced_with_a_reap(trial: ClockTrial) -> bool:
-    """Return whether the clock went ahead just after a worker had checked it for a reap. Limit: races."""
+    """Return whether a worker reaped without being able to know that the clock had gone ahead. Limit: races."""
     jump = trial.jump
     if jump.seconds < 0 and not jump.lasts:
         return False
     ahead_at = trial.start - jump.lasts if jump.seconds > 0 else trial.start
-    return any(checked_at <= ahead_at <= reaped_at < checked_at + TRANSIT for checked_at, reaped_at in trial.reaps)
+    for first_checked_at, checked_at, reaped_at in trial.reaps:
+        jumped_after_check = checked_at <= ahead_at <= reaped_at < checked_at + TRANSIT
+        started_after_jump = ahead_at <= first_checked_at <= reaped_at < ahead_at + _SWEEP
+        if jumped_after_check or started_after_jump:
+            return True
+    return False
 
 
 def ticks_keep_their_keys(facts: Facts) -> Iterator[str]:
