@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from unittest.mock import call, patch
 
 import pytest
 
@@ -206,6 +207,19 @@ def test_stores_progress_logs_and_checkpoints(test: MemoryApp) -> None:
     test.clock.advance(60)
     test.drain()
     assert handle.result(timeout=0) == 10
+
+
+def test_progress_reports_do_not_call_a_mock_of_sleep(test: MemoryApp) -> None:
+    @test.app.task(queue="progress")
+    def poll(ctx: Context) -> None:
+        for done in range(3):
+            ctx.progress(done / 3)
+            time.sleep(60)
+
+    poll.enqueue()
+    with patch("time.sleep") as sleep:
+        test.drain()
+    assert sleep.call_args_list == [call(60)] * 3
 
 
 class TestManualClock:

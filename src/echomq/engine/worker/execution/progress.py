@@ -166,7 +166,7 @@ class ProgressSender:
 
     def _run_thread(self) -> None:
         while True:
-            SYSTEM_CLOCK.sleep(MERGE_INTERVAL_S)
+            threading.Event().wait(MERGE_INTERVAL_S)  # Not `time.sleep`, which a user's test of a task may mock.
             with self._lock:
                 if not (due := self._collect_due()) and not self._sources:
                     self._thread = None
