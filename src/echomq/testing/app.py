@@ -362,6 +362,7 @@ class MemoryApp(AppUnderTest):
     ) -> DrainReport:
         end_ms = self.clock.unix_ms() + to_ms("duration", duration)
         report = DrainReport()
+        self._setup.forget_schedules()  # The clock would jump past the ticks of one that the test has removed.
         while True:
             try:
                 report += await self._drain((), raise_errors=raise_errors, limit=limit - len(report), options=options)

@@ -108,6 +108,10 @@ class DrainSetup:
                 sync.register_schedules(self._app.schedules(queue), [each.to_schedule() for each in periodic])
                 self._registered[queue] = self._clock.unix_ms(), periodic
 
+    def forget_schedules(self) -> None:
+        """Have the next drain register the schedules again, even if no time has passed."""
+        self._registered.clear()
+
     def close(self) -> None:
         """Exit the lifespans, and let go of the test's resources and overrides."""
         if self._has_dependencies:

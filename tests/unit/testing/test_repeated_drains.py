@@ -121,6 +121,13 @@ def test_later_drain_sees_new_tasks_and_schedules(test: MemoryApp) -> None:
     assert len(test.run_for(timedelta(hours=2))) == 2
 
 
+def test_run_for_restores_a_declared_schedule_that_was_removed(test: MemoryApp) -> None:
+    test.app.every(timedelta(hours=1), name="hourly")(test.app.task(name="tick", queue="ticks")(noop))
+    test.drain()
+    test.app.schedules("ticks").remove("hourly")
+    assert len(test.run_for(timedelta(hours=2))) == 2
+
+
 def test_every_drain_refuses_a_missing_dependency(test: MemoryApp) -> None:
     test.drain()
 
