@@ -250,7 +250,7 @@ class ValueCodec:
 
         def canonicalize(value: Any) -> bytes:
             if type(value) in _SCALARS:
-                return join(("", (self._encode(value),)))
+                return join(("", (self.encode_unchecked(value),)))
             custom = self._types.find(type(value))
             if custom is not None and custom.encode is not None:
                 encoded_types.add(custom.name)
