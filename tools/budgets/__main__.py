@@ -2,9 +2,11 @@
 
 import argparse
 import json
+import multiprocessing
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -27,6 +29,24 @@ STANDALONE_SCENARIOS: dict[str, Callable[[], Breakdown]] = {
 }
 """The scenarios that do their own counting."""
 ALL_SCENARIOS = (*SCENARIOS, *STANDALONE_SCENARIOS)
+PROCESSES = 2
+"""This does not follow the cores, because a server's instructions depend a little on the scenarios that it has run."""
+
+
+def measure_all(chosen: Sequence[str], *, use_callgrind: bool) -> tuple[str, dict[str, Breakdown]]:
+    """Return the server's version and architecture, and the counts of each chosen scenario."""
+    with_server = [name for name in chosen if name in SCENARIOS]
+    with ProcessPoolExecutor(PROCESSES, multiprocessing.get_context("spawn")) as pool:
+        parts = [
+            pool.submit(measure, with_server[first::PROCESSES], use_callgrind=use_callgrind)
+            for first in range(PROCESSES)
+        ]
+        others = {name: pool.submit(STANDALONE_SCENARIOS[name]) for name in chosen if name not in SCENARIOS}
+        breakdowns = {name: future.result() for name, future in others.items()}
+        for part in parts:
+            server, counts = part.result()
+            breakdowns |= counts
+    return server, {name: breakdowns[name] for name in chosen}
 
 
 def print_breakdown(scenario: str, breakdown: Breakdown) -> None:
@@ -50,9 +70,7 @@ def main() -> int:
         parser.error("counting instructions requires valgrind: install it, or pass --no-callgrind")
 
     recorded = json.loads(BUDGETS.read_text())
-    chosen = options.only or ALL_SCENARIOS
-    server, breakdowns = measure([name for name in chosen if name in SCENARIOS], use_callgrind=use_callgrind)
-    breakdowns |= {name: STANDALONE_SCENARIOS[name]() for name in chosen if name in STANDALONE_SCENARIOS}
+    server, breakdowns = measure_all(options.only or ALL_SCENARIOS, use_callgrind=use_callgrind)
     costs = {}
     for scenario, breakdown in breakdowns.items():
         costs[scenario] = {metric: round(sum(counts.values()), 1) for metric, counts in breakdown.items()}
