@@ -117,9 +117,9 @@ def _fail(order_id: int) -> None:
     raise ValueError(f"Order {order_id} has no address")
 
 
-def _limited_backlog(limit: Limit, key_of: Callable[[int], int]) -> Scenario:
+def _limited_backlog(limit: Limit, key_of: Callable[[int], int], *, jobs: int = 200) -> Scenario:
     return Scenario(
-        _return_nothing_async, lambda job: (key_of(job),), {"limit": limit}, flow=Flow.BACKLOG, jobs=200, samples=3
+        _return_nothing_async, lambda job: (key_of(job),), {"limit": limit}, flow=Flow.BACKLOG, jobs=jobs, samples=3
     )
 
 
@@ -133,7 +133,8 @@ SCENARIOS = {
     "backlog": Scenario(_return_nothing_async, flow=Flow.BACKLOG, jobs=500, samples=4),
     "keyed": _limited_backlog(Limit(concurrency=2, key="order_id"), lambda job: job % 100),
     "ordered": _limited_backlog(Limit(ordered=True, key="order_id"), lambda job: job % 100),
-    "ordered-runs": _limited_backlog(Limit(ordered=True, key="order_id"), lambda job: job // 20),
+    # With several keys that each have blocked jobs, the batches would depend on the server's clock.
+    "ordered-one-key": _limited_backlog(Limit(ordered=True, key="order_id"), lambda _: 0, jobs=60),
     "chain": Scenario(_return_value_async, flow=Flow.BACKLOG, chain_length=3, jobs=150, samples=4),
     "process": Scenario(_return_nothing, in_process=True, delays_acks=True),
     "process-none": Scenario(_store_none, in_process=True, delays_acks=True, samples=4),
