@@ -51,7 +51,7 @@ async def test_invalid_arguments_are_rejected_by_the_next_claim(
     task = register(harness, [], is_async=is_async)
     payload = payload_for(task, Document(LARGE)).replace(b'"%b"' % LARGE.encode(), b'["%b"]' % LARGE.encode())
     job = harness.start(payload)
-    assert await harness.action_for(job) == ReleaseAction()
+    assert await harness.action_for(job) == ReleaseAction(unread=True)
     assert not job.has_started
     assert isinstance(await harness.run_payload(payload, attempt=2), BuryAction)
 
