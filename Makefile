@@ -1,4 +1,4 @@
-# Every target installs what it needs into .venv. Requires Python 3.11 or later; choose one with PYTHON=/path/to/python.
+# Every target installs what it needs into .venv. Requires Python 3.14 or later; choose one with PYTHON=/path/to/python.
 #
 #   make demo          process thousands of real files with two workers, killing one of them
 #   make test          lint, type-check and run the fast tests against the built wheel
@@ -15,10 +15,10 @@
 #   make test-prometheus run the tests that need Prometheus and promtool, which must be installed
 #   make test-celery   run Celery's own task, canvas and inspect tests on echomq and on stock Celery (ARGS=--deterministic)
 #   make test-old-celery run our Celery tests on an older Celery (CELERY=5.4)
-#   make test-django6  run the Django tests on Django 6 (needs PostgreSQL, and finds or installs Python 3.12+)
+#   make test-django6  run the Django tests on Django 6 (needs PostgreSQL)
 #   make test-torch    run the code of the models guide with torch and transformers (downloads several GB)
 #   make test-lowest   run smoke tests on the lowest declared version of each dependency
-#   make test-oldest-python run test-fast and test-lowest on Python 3.11, which it finds or installs
+#   make test-newest-python run test-fast on Python 3.15, which it finds or installs
 #   make test-windows  run tests/windows with Python for Windows under Wine (needs x86-64 Linux and micromamba)
 #   make test-upgrade  run the last release's examples on this tree, and finish its stored work (needs the Git history)
 #   make test-all      run every test, including extended ones, with new seeds on every server version, then fuzz
@@ -40,7 +40,7 @@
 #   make help          print this list
 
 # An activated .venv is skipped, because it cannot be recreated with its own interpreter.
-PYTHON ?= $(shell PATH="$(subst $(CURDIR)/.venv/bin:,,$(PATH))"; for v in 3.11 3.12 3.13 3.14 3.15 3; do command -v python$$v && break; done)
+PYTHON ?= $(shell PATH="$(subst $(CURDIR)/.venv/bin:,,$(PATH))"; for v in $$(cat .python-version) 3.15 3; do command -v python$$v && break; done)
 VENV ?= .venv
 SECONDS ?= 120
 FUZZ_SEED ?= $(shell date +%s)
@@ -48,7 +48,7 @@ FUZZ_SEED ?= $(shell date +%s)
 FLUSH_HZ ?= 1
 CELERY ?= 5.4
 MODULE := require
-WINDOWS_PYTHON ?= 3.12
+WINDOWS_PYTHON ?= 3.14
 WINDOWS := build/windows-$(WINDOWS_PYTHON)
 RELEASE := build/release
 BIN := $(VENV)/bin
@@ -72,7 +72,7 @@ CORES := $(shell getconf _NPROCESSORS_ONLN)
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* $(CORES))
 
-.PHONY: demo test test-fast test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-torch test-lowest test-oldest-python test-windows test-upgrade test-all test-long simulate chaos soak soak-page fuzz coverage docs dist generate budgets bench bench-page bench-others clean help
+.PHONY: demo test test-fast test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-torch test-lowest test-newest-python test-windows test-upgrade test-all test-long simulate chaos soak soak-page fuzz coverage docs dist generate budgets bench bench-page bench-others clean help
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -137,15 +137,11 @@ test-old-celery: $(DEV)
 	PYTHONPATH="$(abspath build/celery-$(CELERY))" $(BIN)/python $(PYTEST) -W ignore::DeprecationWarning \
 		tests/integration/celery $(ARGS)
 
-# Django 6 needs a newer Python than echomq does, so it has its own environment.
 django6-env:
-	python="$(or $(DJANGO6_PYTHON),$$(tools/find_python.sh 3.12 3.13 3.14 3.15))" && \
-		$(MAKE) build/django6/installed build/django6/group-django6 VENV=build/django6 PYTHON="$$python"
+	$(MAKE) build/django6/installed build/django6/group-django6 VENV=build/django6
 
-# Stopping a job depends on the bytecode, which differs in each version of Python, so its tests run on this version too.
 test-django6: django6-env
-	build/django6/bin/python $(PYTEST) --postgres tests/integration/django tests/unit/utils/test_safe_points.py \
-		-k "not outages" $(ARGS)
+	build/django6/bin/python $(PYTEST) --postgres tests/integration/django -k "not outages" $(ARGS)
 
 # torch has its own environment, so that no other target needs it. One test runs at a time, because a model uses every core.
 test-torch:
@@ -162,9 +158,8 @@ test-lowest: $(BIN)/uv
 	grep ^tests/ tests/lowest.txt > build/lowest/tests.txt
 	build/lowest/bin/python $(PYTEST) -W ignore::DeprecationWarning @build/lowest/tests.txt $(ARGS)
 
-# The lowest versions of the dependencies have no wheels for a recent Python, so they are tested here.
-test-oldest-python:
-	python="$$(tools/find_python.sh 3.11)" && $(MAKE) test-fast test-lowest VENV=build/oldest-python PYTHON="$$python"
+test-newest-python:
+	python="$$(tools/find_python.sh 3.15)" && $(MAKE) test-fast VENV=build/newest-python PYTHON="$$python"
 
 # Only wheels are accepted, because few Windows machines have a compiler.
 test-windows: $(VENV)/installed $(WINDOWS)/created
@@ -263,8 +258,8 @@ help:
 	@sed -n '/^$$/q; s/^# \{0,1\}//p' Makefile
 
 $(CREATED):
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "echomq needs Python 3.11 or later; set PYTHON=/path/to/python"; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \
+		{ echo "echomq needs Python 3.14 or later; set PYTHON=/path/to/python"; exit 1; }
 	rm -rf $(VENV)
 	$(PYTHON) -m venv $(VENV)
 	@touch $@

@@ -27,7 +27,7 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
@@ -62,8 +62,6 @@ PAYLOAD = b'{"task":"send_receipt","args":{"order_id":123456}}'
 RECORD = b"r" * 100
 RETENTION = Retention(receipt_ttl_ms=600_000, max_jobs=10_000, max_bytes=8 << 20, max_age_ms=604_800_000)
 KEYS = QueueKeys("default")
-
-T = TypeVar("T")
 
 
 class Workload:
@@ -144,7 +142,7 @@ class Workload:
         (job,) = verdict.jobs
         return job
 
-    def _run(self, call: Call[T]) -> T:
+    def _run[T](self, call: Call[T]) -> T:
         return call.decode(self._client.execute(*self._encode(call)))
 
     def _encode(self, call: Call[object]) -> list[CommandPart]:

@@ -41,7 +41,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
-from typing import TypeVar
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
@@ -74,7 +73,6 @@ REPORTED = {
 }
 NEW_LANES = 10  # kept small so that the 10-lane case stays close to 10 lanes
 
-A = TypeVar("A")
 Costs = dict[str, float]
 
 
@@ -144,14 +142,14 @@ class Scenario:
         job = next(self._ids)
         return enqueue(KEYS, job, PAYLOAD) if lane is None else genqueue(KEYS, job, PAYLOAD, lane=lane)
 
-    def _measure(self, name: str, calls: Sequence[Call[A]], jobs: int | None = None) -> list[A]:
+    def _measure[A](self, name: str, calls: Sequence[Call[A]], jobs: int | None = None) -> list[A]:
         before = self._script_us()
         verdicts = self._run(calls)
         cost = (self._script_us() - before) / (jobs or len(calls))
         self._costs[name] = self._costs.get(name, 0.0) + cost
         return verdicts
 
-    def _run(self, calls: Sequence[Call[A]]) -> list[A]:
+    def _run[A](self, calls: Sequence[Call[A]]) -> list[A]:
         verdicts: list[A] = []
         for verdict in self._client.run_all(calls):
             if isinstance(verdict, EchoMQError):

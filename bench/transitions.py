@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
@@ -54,8 +54,6 @@ NOT_MEASURED = ""
 MODES = ("lua", "module")
 SINGLE_JOB = ("enqueue", "claim", "complete_recorded")
 CYCLE = ("enqueue_many", "take", "complete_recorded")
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +107,7 @@ def completion(keys: QueueKeys, jobs: Sequence[JobId]) -> Call[object]:
     return complete_recorded(keys, [Completion(job, FIRST) for job in jobs], PAYLOAD * len(jobs), RETENTION)
 
 
-def batched(items: Sequence[T]) -> list[Sequence[T]]:
+def batched[T](items: Sequence[T]) -> list[Sequence[T]]:
     """Split items into batches."""
     return [items[offset : offset + BATCH] for offset in range(0, len(items), BATCH)]
 

@@ -1,25 +1,21 @@
 #!/usr/bin/env bash
-# Print the path of a Python that has one of the given versions, as in `tools/find_python.sh 3.12 3.13`.
+# Print the path of a Python that has the given version, as in `tools/find_python.sh 3.15`.
 #
-# If micromamba is installed, this installs conda-forge's build of the first version into build/. That build is optimized,
-# and runs the tests a quarter faster than a default build of pyenv. Otherwise, this searches PATH and then pyenv.
+# This searches PATH and then pyenv. If neither has the version, micromamba installs conda-forge's build into build/.
 set -euo pipefail
 prefix="$(cd "$(dirname "$0")/.." && pwd)/build/python$1"
 
-if [ ! -x "$prefix/bin/python$1" ] && command -v micromamba > /dev/null; then
-  micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "python=$1" >&2 || true
+candidates=("python$1" "$prefix/bin/python$1")
+if command -v pyenv > /dev/null; then
+  candidates+=("$(pyenv root)/versions/$1".*/bin/python3)
 fi
-
-candidates=("$prefix/bin/python$1")
-for version in "$@"; do
-  candidates+=("python$version")
-  if command -v pyenv > /dev/null; then
-    candidates+=("$(pyenv root)/versions/$version".*/bin/python3)
-  fi
-done
 for python in "${candidates[@]}"; do
   "$python" -c 'import ensurepip, sys; print(sys.executable)' 2> /dev/null && exit
 done
 
-echo "Found none of these versions of Python: $*. Install one of them, or install micromamba." >&2
-exit 1
+if ! command -v micromamba > /dev/null; then
+  echo "Found no Python $1. Install it, or install micromamba." >&2
+  exit 1
+fi
+micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "python=$1" >&2
+echo "$prefix/bin/python$1"

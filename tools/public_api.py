@@ -130,17 +130,25 @@ def parents(module: str, cls: ast.ClassDef) -> Iterator[tuple[str, ast.ClassDef]
             yield parent.module, parent.node
 
 
+def _format_type_parameters(node: ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) -> str:
+    return f"[{', '.join(map(ast.unparse, node.type_params))}]" if node.type_params else ""
+
+
 def signature(node: ast.stmt) -> str:
     """Return a definition without its body."""
     if isinstance(node, ast.ClassDef):
-        return f"class {node.name}({', '.join(map(ast.unparse, node.bases))})".removesuffix("()")
+        return (
+            f"class {node.name}{_format_type_parameters(node)}({', '.join(map(ast.unparse, node.bases))})".removesuffix(
+                "()"
+            )
+        )
     if not isinstance(node, Function):
         return ast.unparse(node)
     returns = ast.unparse(node.returns) if node.returns else "None"
     if {"property", "cached_property"} & set(map(ast.unparse, node.decorator_list)):
         return f"{node.name}: {returns}"
     prefix = "async " if isinstance(node, ast.AsyncFunctionDef) else ""
-    return f"{prefix}def {node.name}({ast.unparse(node.args)}) -> {returns}"
+    return f"{prefix}def {node.name}{_format_type_parameters(node)}({ast.unparse(node.args)}) -> {returns}"
 
 
 def required_types(node: ast.stmt) -> str:

@@ -22,7 +22,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.14", "3.15"]
     env:
       ECHOMQ_BUILD_MODULE: require
       ECHOMQ_BUILD_ASSETS: require
@@ -48,8 +48,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
         with:
-          python-version: "3.13"
-      - run: make demo test PYTHON=python3.13
+          python-version-file: .python-version
+      - run: make demo test
 
   # Valkey does not run on Windows, so the tests that need a server are skipped. `make test-windows` runs them under Wine.
   windows:
@@ -64,7 +64,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install ".[all]" --group windows
       - run: python -m pytest tests/windows
 
@@ -83,7 +83,7 @@ jobs:
           fetch-depth: 0 # `make test-upgrade` takes the last release from the history.
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
         with:
-          python-version: "3.11" # .ci/run repeats the fast tests on the oldest version.
+          python-version: "3.15" # .ci/run repeats the fast tests on the newest version.
       - run: .ci/run
       - if: failure()
         uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0

@@ -88,7 +88,7 @@ def terminal_table(rows: Iterable[Row]) -> str:
         lines.append((row.title, *cells, row.error or row.compared_with))
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     return "\n".join(
-        "  ".join((title.ljust(widths[0]), *map(str.rjust, cells, widths[1:]), remark)).rstrip()
+        "  ".join((title.ljust(widths[0]), *map(str.rjust, cells, widths[1:], strict=False), remark)).rstrip()
         for title, *cells, remark in lines
     )
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final, Literal, TypeAlias, assert_never
+from typing import Final, Literal, assert_never
 
 from echomq import JobId
 from echomq.protocol import Failed, Finished, Gone, Waiting
@@ -71,8 +71,8 @@ def _stats_for_lane(
     )
 
 
-ResultVerdict: TypeAlias = Finished | Failed | Waiting | Gone
-ProblemKind: TypeAlias = Literal["lost", "failed", "mismatched", "changed"]
+type ResultVerdict = Finished | Failed | Waiting | Gone
+type ProblemKind = Literal["lost", "failed", "mismatched", "changed"]
 
 MAX_REPORTED_PROBLEMS: Final = 1000
 

@@ -21,4 +21,4 @@ def escape(text: str) -> str:
 def format_table(rows: Sequence[Sequence[str]]) -> list[str]:
     """Align rows of equal length in columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    return ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]

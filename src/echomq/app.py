@@ -22,7 +22,7 @@ from dataclasses import replace
 from datetime import tzinfo
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, cast, overload
 
 from msgspec import Struct
 
@@ -115,9 +115,6 @@ if TYPE_CHECKING:
 
 _Manager = AbstractAsyncContextManager[object] | AbstractContextManager[object]
 
-
-T = TypeVar("T")
-L = TypeVar("L", bound=Callable[[], _Manager | AsyncIterator[object] | Iterator[object]])
 
 import_before_fork("echomq.wiring.backend")
 
@@ -716,12 +713,16 @@ class EchoMQ:
         return self._registry
 
     @overload
-    def lifespan(self, function: L, *, queues: Sequence[str] | None = None, concurrency: int | None = None) -> L: ...
+    def lifespan[L: Callable[[], _Manager | AsyncIterator[object] | Iterator[object]]](
+        self, function: L, *, queues: Sequence[str] | None = None, concurrency: int | None = None
+    ) -> L: ...
 
     @overload
-    def lifespan(self, *, queues: Sequence[str] | None = None, concurrency: int | None = None) -> Callable[[L], L]: ...
+    def lifespan[L: Callable[[], _Manager | AsyncIterator[object] | Iterator[object]]](
+        self, *, queues: Sequence[str] | None = None, concurrency: int | None = None
+    ) -> Callable[[L], L]: ...
 
-    def lifespan(
+    def lifespan[L: Callable[[], _Manager | AsyncIterator[object] | Iterator[object]]](
         self, function: L | None = None, *, queues: Sequence[str] | None = None, concurrency: int | None = None
     ) -> L | Callable[[L], L]:
         """Register setup and teardown code for workers.
@@ -774,7 +775,9 @@ class EchoMQ:
             return lambda function: self._add_lifespan(function, names, concurrency)
         return self._add_lifespan(function, names, concurrency)
 
-    def _add_lifespan(self, function: L, queues: tuple[str, ...], concurrency: int | None) -> L:
+    def _add_lifespan[L: Callable[[], _Manager | AsyncIterator[object] | Iterator[object]]](
+        self, function: L, queues: tuple[str, ...], concurrency: int | None
+    ) -> L:
         if inspect.iscoroutinefunction(function) or not callable(function):
             raise InvalidOptionError("lifespan", function, "a `def` or `async def` that yields once")
         lifespan: Any = function
@@ -788,7 +791,7 @@ class EchoMQ:
         self._state.add_lifespan(declared, Declaration.of(function))
         return function
 
-    def register_type(
+    def register_type[T](
         self,
         cls: type[T],
         *,

@@ -11,7 +11,6 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import TypeVar
 
 from tests.chaos.graphs import workflow_of
 from tests.chaos.history import (
@@ -32,7 +31,6 @@ from tests.chaos.history import (
 from tests.chaos.workflow_checker import check_workflows
 
 RECOVERY_MARGIN_S = 2.0
-_E = TypeVar("_E")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -175,7 +173,7 @@ def resumed_at(events: Sequence[Event], since: float) -> dict[str, float]:
     return first
 
 
-def _select(events: Sequence[Event], kind: type[_E]) -> list[_E]:
+def _select[E](events: Sequence[Event], kind: type[E]) -> list[E]:
     return [event for event in events if isinstance(event, kind)]
 
 

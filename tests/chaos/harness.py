@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -52,7 +52,6 @@ from tests.support.topologies import (
 from tests.support.workflows import advance_all
 
 LEASE_S = 2.0
-_T = TypeVar("_T")
 # Well beyond the bound, so that the report shows how slow a recovery was.
 _PATIENCE_S = 4 * (LEASE_S + RECOVERY_MARGIN_S)
 # The sequence numbers of messages are kept. They take one field per pair of shards.
@@ -205,7 +204,7 @@ class Run:
         self.history.append(fault)
         _wait_patiently(lambda: resumed_at(self.history.read(), fault.repaired_at).keys() >= set(survivors))
 
-    def events(self, kind: type[_T]) -> list[_T]:
+    def events[T](self, kind: type[T]) -> list[T]:
         return [event for event in self.history.read() if isinstance(event, kind)]
 
     def finish(self) -> list[Event]:

@@ -6,7 +6,6 @@ counts as one. Times are Unix times in seconds.
 
 import os
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -151,26 +150,25 @@ class Fault(_Event, frozen=True):
 _JobEvent = Accepted | Rejected | Started | Confirmed | Stored | Unfinished
 _WorkflowEvent = Submitting | Submitted | Received | StoredWorkflow | Leftover
 Event = _JobEvent | StepCalled | StepReturned | _WorkflowEvent | Fault
-_E = TypeVar("_E")
 
 
-class EventFile(Generic[_E]):
+class EventFile[E]:
     """An event file that any number of threads and processes can append to. `events` holds those read so far."""
 
-    def __init__(self, directory: Path, decoder: "msgspec.json.Decoder[_E]") -> None:
-        self.events: list[_E] = []
+    def __init__(self, directory: Path, decoder: "msgspec.json.Decoder[E]") -> None:
+        self.events: list[E] = []
         self.path = directory / "history.jsonl"
         self._decoder = decoder
         self._offset = 0
 
-    def append(self, *events: _E) -> None:
+    def append(self, *events: E) -> None:
         fd = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         try:
             os.write(fd, b"".join(msgspec.json.encode(event) + b"\n" for event in events))  # One write is atomic.
         finally:
             os.close(fd)
 
-    def read(self) -> list[_E]:
+    def read(self) -> list[E]:
         """Return all events so far."""
         if self.path.exists():
             with self.path.open("rb") as file:

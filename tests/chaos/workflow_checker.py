@@ -7,12 +7,9 @@ that were submitted before the workers had reached the new primary. Those must s
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
-from typing import TypeVar
 
 from tests.chaos.graphs import SHAPES, node_number, workflow_of
 from tests.chaos.history import Event, Leftover, Received, Started, Stored, StoredWorkflow, Submitted, Submitting
-
-_E = TypeVar("_E", Started, Received)
 
 
 def check_workflows(
@@ -57,8 +54,8 @@ def check_workflows(
     }
 
 
-def _by_workflow(events: Iterable[_E]) -> dict[int | None, list[_E]]:
-    groups: dict[int | None, list[_E]] = defaultdict(list)
+def _by_workflow[E: (Started, Received)](events: Iterable[E]) -> dict[int | None, list[E]]:
+    groups: dict[int | None, list[E]] = defaultdict(list)
     for event in events:
         groups[workflow_of(event.job)].append(event)
     return groups

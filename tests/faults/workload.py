@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import TypeVar
 
 from echomq.connector.sync.connector import SyncConnector
 from echomq.protocol import Claimed, Completed, Completion, Enqueued, NewJob, Taken
@@ -31,7 +30,6 @@ _LANES = ["red", "blue", "green", None]
 _LONG_MS = 600_000
 _FLOWS = 12
 _ROUNDS = 20_000
-VerdictT = TypeVar("VerdictT")
 
 
 class Workload:
@@ -160,7 +158,7 @@ class Workload:
             assert isinstance(jobs, tuple)
             self._record_leases(jobs)
 
-    def _ack(self, job: JobId, call: Call[VerdictT]) -> VerdictT:
+    def _ack[VerdictT](self, job: JobId, call: Call[VerdictT]) -> VerdictT:
         verdict = self.client.run(call)
         self.leased.pop(job, None)
         return verdict

@@ -6,11 +6,9 @@ import shutil
 import subprocess
 import sys
 import zipfile
-from importlib.metadata import metadata
 from pathlib import Path
 
 import pytest
-from packaging.requirements import Requirement
 
 from tests.support.servers import built_module
 
@@ -129,14 +127,3 @@ def test_builds_platform_wheel_with_module(tree: Path) -> None:
 @pytest.mark.skipif(sys.platform != "linux", reason="reads an ELF file")
 def test_make_builds_hardened_module(module: str) -> None:
     assert_hardened(module)
-
-
-@pytest.mark.parametrize(("python", "extras"), [("3.14", {"all", "django", "testing"}), ("3.15", {"testing"})])
-def test_lupa_is_only_compiled_on_request(python: str, extras: set[str]) -> None:
-    package = metadata("echomq")
-    markers = [each.marker for each in map(Requirement, package.get_all("Requires-Dist", [])) if each.name == "lupa"]
-    assert extras == {
-        extra
-        for extra in package.get_all("Provides-Extra", [])
-        if any(not marker or marker.evaluate({"extra": extra, "python_version": python}) for marker in markers)
-    }

@@ -7,7 +7,7 @@ state must satisfy `invariants` and `lane_invariants`.
 import json
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import TypeVar, cast
+from typing import cast
 
 import hypothesis.strategies as st
 from hypothesis.stateful import RuleBasedStateMachine
@@ -27,7 +27,6 @@ from tests.support.state import State, is_watch, make_job_id
 
 __all__ = ["GROUPS", "PARENTS", "POOL", "Machine", "Rejected", "holders", "leases", "limits", "picks", "run_or_reject"]
 
-Verdict = TypeVar("Verdict")
 Lease = tuple[JobId, Token]
 
 POOL = [make_job_id(number) for number in range(1, 15)]
@@ -70,7 +69,7 @@ class Machine(RuleBasedStateMachine):
 
     # --- one step ---------------------------------------------------------------------------------------------------
 
-    def step(self, call: Call[Verdict], *, may_delete: Iterable[bytes] = ()) -> Verdict | None:
+    def step[Verdict](self, call: Call[Verdict], *, may_delete: Iterable[bytes] = ()) -> Verdict | None:
         """Run a call on every implementation and check the results. Returns None for an error reply.
 
         Only the jobs in `may_delete` are allowed to disappear.
@@ -89,7 +88,7 @@ class Machine(RuleBasedStateMachine):
         self.check(call.description, before, set(may_delete))
         return cast("Verdict", verdict)
 
-    def step_at(self, offset: int, call_at: Callable[[int], Call[Verdict]]) -> None:
+    def step_at[Verdict](self, offset: int, call_at: Callable[[int], Call[Verdict]]) -> None:
         """Run a call that takes a timestamp, converted to each implementation's clock."""
         before = QueueView(self.keys, self.state)
         calls = [call_at(body.at_ms(self.now + offset)) for body in self.bodies]

@@ -1,7 +1,5 @@
 """A server at its memory limit still runs every transition that does not add data."""
 
-from typing import TypeVar
-
 import pytest
 
 from echomq.protocol.call import Call, Reply
@@ -13,8 +11,6 @@ from tests.support.lua_body import LuaBody
 from tests.support.memory_body import MemoryBody
 from tests.support.module_body import ModuleBody
 from tests.support.servers import RealServer
-
-Verdict = TypeVar("Verdict")
 
 
 class FullLua(LuaBody):

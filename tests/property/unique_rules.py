@@ -1,7 +1,6 @@
 """State machine rules and invariants for unique jobs."""
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 import hypothesis.strategies as st
 from hypothesis.stateful import rule
@@ -21,7 +20,6 @@ from tests.support.state import HOUR
 
 __all__ = ["UniqueRules"]
 
-Verdict = TypeVar("Verdict")
 
 FINISHED = UniqueKey("finished")
 KEYS = [
@@ -67,7 +65,7 @@ class UniqueRules(Machine):
         self.advance_time(span)
         self.step(sweep_unique(self.keys, recheck_ms=HOUR))
 
-    def step(self, call: Call[Verdict], *, may_delete: Iterable[bytes] = ()) -> Verdict | None:
+    def step[Verdict](self, call: Call[Verdict], *, may_delete: Iterable[bytes] = ()) -> Verdict | None:
         """Let a promotion delete the jobs that debounced ones follow."""
         rows = QueueView(self.keys, self.state).jobs.values() if call.transition in (PROMOTE, PROMOTE_NOW) else ()
         followed = [wait.detail.encode() for wait in map(read_wait, rows) if wait and wait.kind is WaitKind.FOLLOW]

@@ -344,7 +344,7 @@ class Behavior:
         calls = [self._calls[run.number] for run in runs]
         try:
             await sleep(max(0.001, *(call.work for call in calls)), blocks=calls[0].blocks, until=obey_stop)
-        except (asyncio.CancelledError, JobTimeoutError):
+        except asyncio.CancelledError, JobTimeoutError:
             for run in runs:
                 run.interrupted_at = self.kernel.now
             is_ignored = calls[0].ignores_timeout and ctx.time_left == 0
@@ -357,7 +357,7 @@ class Behavior:
         task, value = child.options(queue=UNSERVED), mark(run.serial)
         try:
             handle = task.enqueue(value) if is_in_thread() else await task.aenqueue(value)
-        except (ConnectionFailedError, OutcomeUnknownError, OutOfMemoryError):
+        except ConnectionFailedError, OutcomeUnknownError, OutOfMemoryError:
             pass
         except ServerError as error:
             if not is_refusal(error):
@@ -392,7 +392,7 @@ class Behavior:
             await output.emit(step.name, f"start of {step.name}")
             await sleep(0.4)
             await output.emit(step.name, f"end of {step.name}")
-        except (asyncio.CancelledError, JobTimeoutError):
+        except asyncio.CancelledError, JobTimeoutError:
             step.interrupted_at = self.kernel.now  # The run goes on until this failure is stored.
             raise
         step.returned_at = self.kernel.now

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from random import Random
-from typing import TypeVar
 
 from echomq import EchoMQ, Limit, Middleware, Task, Worker, WorkerOptions
 from tests.simulator.world.kernel import Kernel, Process, current_thread
@@ -13,7 +12,6 @@ from tests.simulator.world.network import Network
 from tests.simulator.world.runtime import deferred_collection, virtual_runtime
 from tests.simulator.world.server import CountingServer
 
-T = TypeVar("T")
 Sleep = Task[[float], None]
 
 _URL = "unix:///simulated"
@@ -82,7 +80,7 @@ class Fleet:
         self._network = Network(self.kernel, self.server, self._random, _LATENCY)
         self._producer = Process("producer")
 
-    def run(self, scenario: Callable[["Fleet"], Awaitable[T]]) -> T:
+    def run[T](self, scenario: Callable[["Fleet"], Awaitable[T]]) -> T:
         results = []
 
         async def main() -> None:
@@ -130,6 +128,6 @@ class Fleet:
         self.server.commands.clear()
 
 
-def run_fleet(queues: int, scenario: Callable[[Fleet], Awaitable[T]], limit: Limit | None = None) -> T:
+def run_fleet[T](queues: int, scenario: Callable[[Fleet], Awaitable[T]], limit: Limit | None = None) -> T:
     with deferred_collection():
         return Fleet(queues, limit).run(scenario)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from copy import deepcopy
 from itertools import count
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -40,8 +40,6 @@ from tests.simulator.producer import SHAPES
 from tests.simulator.programs import generate_program
 from tests.simulator.runner import FAULTS
 from tests.simulator.stops import plan_stops
-
-T = TypeVar("T")
 
 _MAX_WORK = 9
 """After this many seconds of work, calls are short: a long wait for the last jobs costs time and shows little."""
@@ -843,10 +841,10 @@ class _Generator:
     def _uses(self, feature: str, probability: float = 1) -> bool:
         return feature in self._features and self._chance(probability)
 
-    def _pick(self, *choices: T) -> T:
+    def _pick[T](self, *choices: T) -> T:
         return self._random.choice(choices)
 
-    def _sample(self, choices: tuple[T, ...], *sizes: int) -> list[T]:
+    def _sample[T](self, choices: tuple[T, ...], *sizes: int) -> list[T]:
         return self._random.sample(choices, self._pick(*sizes))
 
     def _some(self, probability: float, **choices: Any) -> Options:

@@ -1,7 +1,7 @@
 """What tasks, callers and operators observed in a simulation. Times are virtual seconds since its start."""
 
 from math import inf
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from msgspec import Struct
 
@@ -11,9 +11,6 @@ from tests.simulator.plan import MAIN, Call, Event, Jump, Options, Plan
 class Record(Struct, kw_only=True, eq=False, repr_omit_defaults=True):
     start: float
     end: float = inf
-
-
-R = TypeVar("R", bound=Record)
 
 
 class Enqueue(Record, kw_only=True):
@@ -496,11 +493,11 @@ class History:
         """Return the id that a job has after its last move."""
         return {original: copy for copy, original in self.originals.items()}.get(job_id, job_id)
 
-    def add(self, record: R) -> R:
+    def add[R: Record](self, record: R) -> R:
         self.records.append(record)
         return record
 
-    def all(self, kind: type[R]) -> list[R]:
+    def all[R: Record](self, kind: type[R]) -> list[R]:
         return [record for record in self.records if isinstance(record, kind)]
 
 

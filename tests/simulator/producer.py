@@ -202,7 +202,7 @@ class Producer:
             wait.answer = "failed"
         except errors.JobCancelledError:
             wait.answer = "cancelled"
-        except (errors.ResultNotFoundError, errors.WorkflowNotFoundError):
+        except errors.ResultNotFoundError, errors.WorkflowNotFoundError:
             wait.answer = "gone"
         except errors.EchoMQError as error:
             wait.value, wait.answer = repr(error), "error"

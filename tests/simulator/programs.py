@@ -251,7 +251,7 @@ class Interpreter:
         elif statement.do == "compensate":
             try:
                 await run()
-            except (PlannedError, asyncio.CancelledError):
+            except PlannedError, asyncio.CancelledError:
                 await handle()
                 raise
         else:

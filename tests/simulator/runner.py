@@ -9,7 +9,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from echomq import Backoff, ConnectionFailedError, EchoMQ, JobFilter, OutcomeUnknownError, Worker, WorkerOptions
@@ -91,8 +91,6 @@ from tests.simulator.world.runtime import deferred_collection, virtual_runtime
 from tests.simulator.world.server import Server, name_command
 from tests.simulator.world.stays import RecordingStore
 from tests.simulator.world.task_processes import simulated_task_processes
-
-T = TypeVar("T")
 
 FAULTS = ("kill", "freeze", "partition", "lose_replies", "outage", "deploy", "full", "evict")
 
@@ -287,7 +285,7 @@ class _Simulation:
         await self._producer.release.app.aopen()
         await asyncio.Event().wait()
 
-    def _in_producer(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
+    def _in_producer[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._producer_loop))
 
     def _start_worker(self, slot: int, delay: float = 0) -> None:
@@ -755,13 +753,13 @@ async def _perform(request: actions.Request, action: Action) -> str:
     """Return the name of the verdict, and record its details."""
     try:
         verdict = await actions.ACTIONS[request.event.do](request)
-    except (ValidationError, WorkflowNotFoundError, OutOfMemoryError, DurabilityError):
+    except ValidationError, WorkflowNotFoundError, OutOfMemoryError, DurabilityError:
         return "refused"
     except QueueFullError:
         return "full"
     except PartialEnqueueError as error:
         return "full" if isinstance(error.cause, QueueFullError) else "unknown"
-    except (ConnectionFailedError, OutcomeUnknownError):
+    except ConnectionFailedError, OutcomeUnknownError:
         return "unknown"
     except ServerError as error:
         if not is_refusal(error):

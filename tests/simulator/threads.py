@@ -4,20 +4,18 @@ import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from echomq import Context
 from tests.simulator.plan import POLL
 from tests.simulator.world.kernel import current_thread
-
-T = TypeVar("T")
 
 
 def is_in_thread() -> bool:
     return asyncio._get_running_loop() is None
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that only awaits `sleep` and the methods of a `blocking_context`."""
     try:
         coroutine.send(None)

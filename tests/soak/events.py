@@ -2,14 +2,12 @@
 
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from tests.chaos.history import EventFile
 
 DIRECTORY_VARIABLE = "SOAK_DIRECTORY"
-_E = TypeVar("_E")
 
 
 class _Event(msgspec.Struct, frozen=True, tag=True, kw_only=True):
@@ -128,5 +126,5 @@ def event_file(directory: Path) -> EventFile[Event]:
     return EventFile(directory, msgspec.json.Decoder(Event))
 
 
-def select(events: Iterable[Event], kind: type[_E]) -> list[_E]:
+def select[E](events: Iterable[Event], kind: type[E]) -> list[E]:
     return [event for event in events if isinstance(event, kind)]

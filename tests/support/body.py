@@ -5,7 +5,7 @@ import dataclasses
 from collections.abc import Sequence
 from functools import partial
 from math import inf
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -13,8 +13,6 @@ from echomq.protocol.call import Call, Reply
 from tests.support.state import DELAYS, HOUR, NEVER, State, map_field_times
 
 __all__ = ["Body", "hours", "in_hours"]
-
-Verdict = TypeVar("Verdict")
 
 
 class Body(Protocol):
@@ -30,11 +28,11 @@ class Body(Protocol):
         """Run a call and return the raw reply. Errors are returned as `ErrorReply`."""
         ...
 
-    def run_exact(self, call: Call[Verdict]) -> Verdict:
+    def run_exact[Verdict](self, call: Call[Verdict]) -> Verdict:
         """Run a call and return its verdict, with timestamps in Unix ms."""
         ...
 
-    def run(self, call: Call[Verdict]) -> Verdict:
+    def run[Verdict](self, call: Call[Verdict]) -> Verdict:
         """Run a call and return its verdict, with times rounded to test hours."""
         ...
 
@@ -106,7 +104,7 @@ _TIMESTAMP_FIELDS = (
 )
 
 
-def in_hours(verdict: Verdict, start_ms: int) -> Verdict:
+def in_hours[Verdict](verdict: Verdict, start_ms: int) -> Verdict:
     """Recursively round the timestamps and durations of a verdict to hours."""
     if isinstance(verdict, tuple):
         return tuple(in_hours(part, start_ms) for part in verdict)  # type: ignore[return-value]  # same shape

@@ -1,7 +1,6 @@
 """Setup and assertion helpers for contract tests."""
 
 import re
-from typing import TypeVar
 
 import pytest
 from msgspec.structs import replace
@@ -15,10 +14,8 @@ from tests.support.state import Seed, State, to_reply
 
 __all__ = ["Case", "with_args"]
 
-Verdict = TypeVar("Verdict")
 
-
-def with_args(call: Call[Verdict], *args: Arg) -> Call[Verdict]:
+def with_args[Verdict](call: Call[Verdict], *args: Arg) -> Call[Verdict]:
     """Replace a call's arguments, to send what the Python API would not."""
     return replace(call, args=args)
 
@@ -40,32 +37,34 @@ class Case:
         self.body.load(seed.state())
         assert self.body.dump() == seed.state(), "the seed did not load correctly"
 
-    def assert_step(self, call: Call[Verdict], verdict: Verdict, after: Seed) -> None:
+    def assert_step[Verdict](self, call: Call[Verdict], verdict: Verdict, after: Seed) -> None:
         """Assert the call's verdict and the resulting state."""
         assert self.body.run(call) == verdict
         self.assert_state(after)
 
-    def assert_no_change(self, call: Call[Verdict], verdict: Verdict) -> None:
+    def assert_no_change[Verdict](self, call: Call[Verdict], verdict: Verdict) -> None:
         """Assert the call's verdict, and that it changes nothing."""
         before = self.body.dump()
         assert self.body.run(call) == verdict
         assert self.body.dump() == before
 
-    def assert_raises(self, call: Call[Verdict], error: type[EchoMQError], *, match: str | None = None) -> None:
+    def assert_raises[Verdict](
+        self, call: Call[Verdict], error: type[EchoMQError], *, match: str | None = None
+    ) -> None:
         """Assert that the call raises and changes nothing."""
         before = self.body.dump()
         with pytest.raises(error, match=match):
             self.body.run(call)
         assert self.body.dump() == before
 
-    def assert_wrong_type(self, call: Call[Verdict], *, match: str | None = None) -> None:
+    def assert_wrong_type[Verdict](self, call: Call[Verdict], *, match: str | None = None) -> None:
         self.assert_raises(call, WrongTypeError, match=match)
 
-    def assert_names_corrupt_key(self, call: Call[Verdict], key: bytes) -> None:
+    def assert_names_corrupt_key[Verdict](self, call: Call[Verdict], key: bytes) -> None:
         """Assert that the call changes nothing, and raises an error that names the key."""
         self.assert_raises(call, EchoMQError, match=re.escape(f" {key.decode()} "))
 
-    def assert_reply(self, call: Call[Verdict], reply: Reply) -> None:
+    def assert_reply[Verdict](self, call: Call[Verdict], reply: Reply) -> None:
         """Assert the raw reply. Errors are compared by their full text."""
         actual = self.body.reply(call)
         if isinstance(reply, ErrorReply):
@@ -74,7 +73,7 @@ class Case:
         else:
             assert actual == to_reply(reply)
 
-    def assert_error_code(self, call: Call[Verdict], code: str) -> None:
+    def assert_error_code[Verdict](self, call: Call[Verdict], code: str) -> None:
         """Assert that the call replies with this error code and changes nothing."""
         before = self.body.dump()
         actual = self.body.reply(call)

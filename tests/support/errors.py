@@ -2,17 +2,16 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 import pytest
 
 __all__ = ["raises"]
 
-E = TypeVar("E", bound=Exception)
-
 
 @contextmanager
-def raises(cls: type[E], *, match: str | None = None, **attributes: object) -> Iterator[pytest.ExceptionInfo[E]]:
+def raises[E: Exception](
+    cls: type[E], *, match: str | None = None, **attributes: object
+) -> Iterator[pytest.ExceptionInfo[E]]:
     """Like `pytest.raises`, and also assert the attributes that tell the causes of an exception apart."""
     with pytest.raises(cls, match=match) as caught:
         yield caught

@@ -29,8 +29,8 @@ def _interrupt_at(point: int, call: Callable[[], object]) -> bool:
             return
         if frame.f_code.co_flags & inspect.CO_GENERATOR:  # Generator finalizers swallow exceptions.
             return
-        # On Python 3.14, a signal right after `with lock:` acquires the lock leaves it held, in any program. Earlier
-        # versions cannot be interrupted there. echomq does not work around this.
+        # On Python 3.14, a signal right after `with lock:` acquires the lock leaves it held, in any program.
+        # echomq does not work around this.
         if getattr(function, "__name__", None) == "__enter__":
             return
         if not remaining:

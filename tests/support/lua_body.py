@@ -7,7 +7,7 @@ write are strictly ordered.
 
 import re
 from collections.abc import Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.keys import DATA_VERSION_KEY, VERSION_KEY
@@ -29,7 +29,6 @@ from tests.support.state import (
 
 __all__ = ["LuaBody"]
 
-Verdict = TypeVar("Verdict")
 
 _SENTINEL = b"tests:sentinel"
 _DATABASE = 9
@@ -67,10 +66,10 @@ class LuaBody:
         self._last_ms = self.connection.now_ms()  # The script may have run well after the previous reading.
         return reply
 
-    def run_exact(self, call: Call[Verdict]) -> Verdict:
+    def run_exact[Verdict](self, call: Call[Verdict]) -> Verdict:
         return call.decode(self.reply(call))
 
-    def run(self, call: Call[Verdict]) -> Verdict:
+    def run[Verdict](self, call: Call[Verdict]) -> Verdict:
         return in_hours(self.run_exact(call), self.start_ms - self._offset_ms)
 
     def dump(self) -> State:

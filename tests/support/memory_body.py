@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Sequence
 from math import inf
 from time import time  # Bound early, because seeds are also built while a test forbids the clock.
-from typing import TypeVar, cast
+from typing import cast
 
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, encode_args
 from echomq.protocol.keys import VERSION_KEY
@@ -30,7 +30,6 @@ from tests.support.state import (
 
 __all__ = ["START_MS", "MemoryBody", "MemoryDatabase", "make_script"]
 
-Verdict = TypeVar("Verdict")
 
 START_MS = 1_767_225_600_000
 """2026-01-01T00:00:00Z, in Unix ms."""
@@ -59,7 +58,7 @@ class MemoryDatabase(Store):
             assert self.snapshot() == before, f"{call.description} failed ({reply.text}) but changed the database"
         return reply
 
-    def run(self, call: Call[Verdict]) -> Verdict:
+    def run[Verdict](self, call: Call[Verdict]) -> Verdict:
         return call.decode(self.reply(call))
 
     def execute(self, *parts: Arg | str) -> Reply:
@@ -104,10 +103,10 @@ class MemoryBody:
         self.database.advance(1)
         return self.database.reply(call)
 
-    def run_exact(self, call: Call[Verdict]) -> Verdict:
+    def run_exact[Verdict](self, call: Call[Verdict]) -> Verdict:
         return call.decode(self.reply(call))
 
-    def run(self, call: Call[Verdict]) -> Verdict:
+    def run[Verdict](self, call: Call[Verdict]) -> Verdict:
         return in_hours(self.run_exact(call), self.start_ms)
 
     def dump(self) -> State:

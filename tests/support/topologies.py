@@ -23,7 +23,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import combinations, count
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 from echomq.protocol.call import ErrorReply, Reply
@@ -44,16 +44,15 @@ __all__ = [
     "wait_until",
 ]
 
-_T = TypeVar("_T")
 _TIMEOUT_S = 90.0  # Only reached when a test fails.
 _LOOPBACK = "127.0.0.1"
 # The test servers are built without TLS. They connect to each other from this address, which the proxies exempt.
 _SERVER_SOURCE = "127.0.0.2"
 
 
-def wait_until(
-    condition: Callable[[], _T | None], description: str = "the condition", *, timeout_s: float = _TIMEOUT_S
-) -> _T:
+def wait_until[T](
+    condition: Callable[[], T | None], description: str = "the condition", *, timeout_s: float = _TIMEOUT_S
+) -> T:
     """Poll until the condition returns a true value, and return that value."""
     deadline = time.monotonic() + timeout_s
     while not (value := condition()):

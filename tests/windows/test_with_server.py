@@ -12,7 +12,7 @@ pytestmark = pytest.mark.usefixtures("url")
 
 
 def test_worker_returns_results_and_obeys_operators() -> None:
-    with running("worker", "coarse:app", "--name", "laptop") as worker:
+    with running("worker", "tasks:app", "--name", "laptop") as worker:
         run(*PYTHON, "producer.py")
         assert "laptop" in cli("top", "--once")
         assert "JobTimeoutError" in cli("job", "errors")

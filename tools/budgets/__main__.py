@@ -43,10 +43,10 @@ def measure_all(chosen: Sequence[str], *, use_callgrind: bool) -> tuple[str, dic
         ]
         others = {name: pool.submit(STANDALONE_SCENARIOS[name]) for name in chosen if name not in SCENARIOS}
         breakdowns = {name: future.result() for name, future in others.items()}
-        for part in parts:
-            server, counts = part.result()
-            breakdowns |= counts
-    return server, {name: breakdowns[name] for name in chosen}
+        servers, counts = zip(*(part.result() for part in parts), strict=True)
+    for each in counts:
+        breakdowns |= each
+    return servers[0], {name: breakdowns[name] for name in chosen}
 
 
 def print_breakdown(scenario: str, breakdown: Breakdown) -> None:

@@ -16,11 +16,9 @@ import sys
 from collections.abc import Callable
 from dis import opmap
 from types import FrameType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from echomq._utils.interrupts import shield, shielded_iterator
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _ASYNC_FLAGS: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _CACHE: Final = opmap.get("CACHE")
@@ -48,7 +46,7 @@ class BlockingCallGuard:
         _log.warning("%s() blocks the running event loop. Await %s() instead.", sync_name, async_name)
 
 
-def blocking(method: F) -> F:
+def blocking[F: Callable[..., Any]](method: F) -> F:
     """Mark a sync method such as `enqueue`, whose async version is `aenqueue`.
 
     If the method is awaited by mistake, it runs and then raises `TypeError`.
@@ -56,7 +54,7 @@ def blocking(method: F) -> F:
     return _reject_await(method, f"Use `await a{method.__name__}(...)` instead.", runs=True)
 
 
-def blocking_wait(method: F) -> F:
+def blocking_wait[F: Callable[..., Any]](method: F) -> F:
     """Like `blocking`, but raise without running, because waiting on the event loop could deadlock."""
     return _reject_await(method, f"Use `await a{method.__name__}(...)` instead.", runs=False)
 
@@ -76,7 +74,7 @@ def blocking_client(client: type, async_client: type, factory: str, *, runs: boo
             setattr(client, name, shielded_iterator(getattr(client, name)))
 
 
-def _reject_await(method: F, advice: str, *, runs: bool) -> F:
+def _reject_await[F: Callable[..., Any]](method: F, advice: str, *, runs: bool) -> F:
     @functools.wraps(method)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         __tracebackhide__ = True

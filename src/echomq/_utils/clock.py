@@ -33,7 +33,7 @@ def from_unix_ms(unix_ms: int | None) -> datetime | None:
     """Convert a timestamp to UTC. Return None if it is missing or out of range, as one from another client can be."""
     try:
         return None if unix_ms is None else _EPOCH + timedelta(milliseconds=unix_ms)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return None
 
 

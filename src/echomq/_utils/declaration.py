@@ -8,9 +8,7 @@ To tell these cases apart, each registration is stored with a `Declaration`, whi
 
 import inspect
 from types import CodeType
-from typing import NamedTuple, Self, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple, Self
 
 
 class Declaration(NamedTuple):
@@ -41,7 +39,7 @@ class Declaration(NamedTuple):
         """Return whether a new run of the same module declares the same subject again."""
         return (self.subject, self.module) == (earlier.subject, earlier.module) and self.code is not earlier.code
 
-    def add_to(self, items: "list[tuple[T, Declaration]]", value: T) -> "list[tuple[T, Declaration]]":
+    def add_to[T](self, items: "list[tuple[T, Declaration]]", value: T) -> "list[tuple[T, Declaration]]":
         """Return the items with `value` in place of the first item that this declaration replaces, or else last."""
         index = next((index for index, (_, earlier) in enumerate(items) if self.replaces(earlier)), len(items))
         return [*items[:index], (value, self), *items[index + 1 :]]

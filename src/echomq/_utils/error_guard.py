@@ -10,12 +10,10 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from types import TracebackType
-from typing import Final, ParamSpec
+from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
-
-P = ParamSpec("P")
 
 REPORTED_ATTRIBUTE: Final = "__echomq_reported__"
 """Set on an exception for which the worker must send no Sentry event, because other code reports the exception."""
@@ -50,7 +48,9 @@ class ErrorGuard:
                 _log.warning("Ignoring an exception from %s, so telemetry may be missing", self._source, exc_info=error)
         return True
 
-    def isolate(self, create: Callable[P, AbstractContextManager[object]]) -> Callable[P, AbstractContextManager[None]]:
+    def isolate[**P](
+        self, create: Callable[P, AbstractContextManager[object]]
+    ) -> Callable[P, AbstractContextManager[None]]:
         """Decorate a function that returns a context manager, so that the manager cannot affect its block.
 
         The block always runs. The manager sees the block's exception, but can neither replace nor suppress it.

@@ -11,11 +11,9 @@ from concurrent.futures import Future
 from contextvars import Context, copy_context
 from importlib.util import find_spec
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from echomq.errors import UsageError, ValidationError
-
-T = TypeVar("T")
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -69,7 +67,7 @@ def walk_awaits(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:
         coroutine = coroutine.cr_await
 
 
-def run_coroutine(coroutine: Coroutine[Any, Any, T], name: str) -> T:
+def run_coroutine[T](coroutine: Coroutine[Any, Any, T], name: str) -> T:
     """Implement the sync method `name` by running its async twin on a temporary event loop."""
     if _get_running_loop() is not None:
         coroutine.close()
@@ -79,7 +77,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, T], name: str) -> T:
         return runner.run(coroutine)
 
 
-async def run_in_thread(function: Callable[[], T], *, defer_cancel: bool = False) -> T:
+async def run_in_thread[T](function: Callable[[], T], *, defer_cancel: bool = False) -> T:
     """Run a blocking function in a new thread, or inline if no thread can be started.
 
     `asyncio.to_thread` is avoided because it uses the loop's default executor. The application may have filled that
@@ -105,7 +103,7 @@ async def run_in_thread(function: Callable[[], T], *, defer_cancel: bool = False
             thread.join()
 
 
-def run_into_future(future: "Future[T]", function: Callable[[], T]) -> None:
+def run_into_future[T](future: "Future[T]", function: Callable[[], T]) -> None:
     """Call a function, and complete a future with its result or exception."""
     try:
         future.set_result(function())
@@ -113,7 +111,7 @@ def run_into_future(future: "Future[T]", function: Callable[[], T]) -> None:
         future.set_exception(error)
 
 
-async def _wait_deferring_cancel(completion: "asyncio.Future[T]") -> T:
+async def _wait_deferring_cancel[T](completion: "asyncio.Future[T]") -> T:
     cancel: asyncio.CancelledError | None = None
     while not completion.done():
         try:
@@ -126,7 +124,7 @@ async def _wait_deferring_cancel(completion: "asyncio.Future[T]") -> T:
 
 
 @contextlib.asynccontextmanager
-async def enter_in_thread(manager: contextlib.AbstractContextManager[T], name: str) -> AsyncIterator[T]:
+async def enter_in_thread[T](manager: contextlib.AbstractContextManager[T], name: str) -> AsyncIterator[T]:
     """Enter and exit a blocking context manager, both in the same new thread.
 
     If the caller is cancelled, the cancellation is delayed until the manager has exited.
@@ -169,7 +167,7 @@ def allow_abandoning(task: asyncio.Task[Any]) -> None:
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001
 
 
-def create_lazy_task(
+def create_lazy_task[T](
     loop: asyncio.AbstractEventLoop, coro: Coroutine[Any, Any, T], name: str | None = None
 ) -> asyncio.Task[T]:
     """Create a task that does not start before the caller can register it, even with an eager task factory."""
@@ -178,7 +176,7 @@ def create_lazy_task(
     return loop.create_task(_run_next_iteration(coro), name=name)
 
 
-async def _run_next_iteration(coro: Coroutine[Any, Any, T]) -> T:
+async def _run_next_iteration[T](coro: Coroutine[Any, Any, T]) -> T:
     try:
         await asyncio.sleep(0)
     except BaseException:
@@ -235,7 +233,7 @@ class LoopThread:
             self._loop.close()
             raise
 
-    def submit(self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
+    def submit[T](self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
         """Run a coroutine on the loop, in an empty context.
 
         With the caller's context, any background task that the coroutine starts would keep the caller's context

@@ -3,9 +3,7 @@
 `interrupts.py` uses this to stop a sync task that has timed out or was cancelled. Its callback runs in the task's
 thread, and raises an exception once the thread is at an instruction where that is safe.
 
-There are two implementations. Python 3.12 and later have `sys.monitoring`. Python 3.11 has no public way to trace a
-thread that is already running, so its tracer uses the C API, as debuggers do. Neither slows a thread down until `watch`
-is called.
+The tracer uses `sys.monitoring`, and does not slow a thread down until `watch` is called.
 
 `sys.monitoring` cannot trace a single thread. It turns events on for a whole function, so other jobs that run the same
 function would become 20 times slower. To avoid that, each traced frame *expects* only the instructions that it can
@@ -14,20 +12,18 @@ instruction is turned off. The events are turned on again when a traced frame co
 """
 
 import functools
-import gc
 import operator
 import sys
 import threading
-import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from types import CodeType, FrameType
-from typing import Any, Final
+from typing import Final
 
 from echomq._utils.safe_points import site_of
 
 _LOCK: Final = threading.RLock()  # A signal handler may need it.
-"""Guards the interpreter's settings. With an audit hook, Python 3.11 fails if two threads set a tracer at once."""
+"""Guards the traced functions and their events."""
 
 
 def stack_from(frame: FrameType | None) -> list[FrameType]:
@@ -41,249 +37,163 @@ def stack_from(frame: FrameType | None) -> list[FrameType]:
 
 def stack_of(thread_id: int) -> list[FrameType]:
     """Return the frames of any thread, innermost first."""
-    with _LOCK:
-        was_enabled = gc.isenabled()
-        gc.disable()  # Python 3.11 can deadlock or crash if it collects garbage while it reads another thread's frames.
-        try:
-            return stack_from(sys._current_frames().get(thread_id))  # noqa: SLF001 - documented
-        finally:
-            if was_enabled:
-                gc.enable()
+    return stack_from(sys._current_frames().get(thread_id))  # noqa: SLF001 - documented
 
 
-if sys.version_info >= (3, 12):
-    # The tool ids of `sys.monitoring`, in order of preference.
-    _TOOL_IDS: Final = (4, 3, 5, 2, 1, 0)  # The first two are not reserved for a kind of tool.
-    _TRACERS: Final[dict[FrameType, "FrameTracer"]] = {}
-    # Keyed by the `id` of the code object, because two copies of a code object compare equal.
-    _FUNCTIONS: Final[dict[int, "_TracedFunction"]] = {}
+# The tool ids of `sys.monitoring`, in order of preference.
+_TOOL_IDS: Final = (4, 3, 5, 2, 1, 0)  # The first two are not reserved for a kind of tool.
+_TRACERS: Final[dict[FrameType, "FrameTracer"]] = {}
+# Keyed by the `id` of the code object, because two copies of a code object compare equal.
+_FUNCTIONS: Final[dict[int, "_TracedFunction"]] = {}
 
-    class _TracedFunction:
-        """The events of one function, which all threads share.
 
-        Attributes:
-            frames: The traced frames of the function, each with the offsets of the instructions that it expects.
-            expected_by: For each offset, the frames that expect it.
-            turned_off: The offsets whose events have been turned off, as keys.
+class _TracedFunction:
+    """The events of one function, which all threads share.
+
+    Attributes:
+        frames: The traced frames of the function, each with the offsets of the instructions that it expects.
+        expected_by: For each offset, the frames that expect it.
+        turned_off: The offsets whose events have been turned off, as keys.
+    """
+
+    def __init__(self, code: CodeType) -> None:
+        self.frames: dict[FrameType, frozenset[int]] = {}
+        self.expected_by = defaultdict[int, set[FrameType]](set)
+        self.turned_off: dict[int, None] = {}
+        set_events = functools.partial(sys.monitoring.set_local_events, _claim_tool_id(), code)
+        self.turn_on = functools.partial(set_events, sys.monitoring.events.INSTRUCTION)
+        self.turn_off = functools.partial(set_events, 0)
+
+    def expect(self, frame: FrameType, offsets: frozenset[int]) -> None:
+        """Replace the instructions that a frame expects, and make sure that their events are on."""
+        previous, self.frames[frame] = self.frames[frame], offsets
+        for offset in offsets:
+            self.expected_by[offset].add(frame)
+        for offset in previous - offsets:
+            self.expected_by[offset].discard(frame)
+        if not self.turned_off.keys().isdisjoint(offsets):
+            # Events can only be restored for the whole function. Another stopped thread must not run while they
+            # are off, so make the three calls from native code, where Python does not switch threads.
+            calls: list[Callable[[], None]] = [self.turn_off, self.turn_on, self.turned_off.clear]
+            list(map(operator.call, calls))
+
+
+class FrameTracer:
+    """Traces the thread that creates it. That thread has to call `close`."""
+
+    def __init__(self) -> None:
+        self._thread_id = threading.get_ident()
+        self._lock = threading.RLock()
+        self._callbacks: dict[FrameType, Callable[[FrameType], None]] = {}
+        self._traced: set[FrameType] = set()  # The watched frames, and those in which a blocked thread will resume.
+        # The innermost frame and its instruction at the last `refresh`. If two calls in a row find the same
+        # position, the thread counts as blocked.
+        self._position: tuple[FrameType, int] | None = None
+
+    def watch(self, frames: Iterable[FrameType], callback: Callable[[FrameType], None]) -> None:
+        """Replace the frames that are traced. Any thread may call this, one at a time."""
+        with self._lock:
+            self._callbacks = dict.fromkeys(frames, callback)
+            self.refresh()
+
+    def refresh(self) -> None:
+        """Check whether the thread is blocked, and trace less if it is. Call this at intervals.
+
+        Suppose that a task calls `lookup` in a loop, and the thread is blocked in a socket below `lookup`. Other
+        jobs keep passing the instruction after the call of `lookup`. The thread cannot get there before it has
+        left the socket's function, so only that function needs to expect anything.
         """
+        with self._lock:
+            previous, stack = self._position, self._read_position()
+            exits = _find_exits(stack) if self._callbacks and stack and self._position == previous else {}
+            self._trace(self._callbacks.keys() | exits.keys())
+            for frame, offsets in exits.items():
+                _expect(frame, offsets)
+            # Read the position once more, in case the thread has moved on while the exits were being set up.
+            if exits and self._read_position() and self._position == previous:
+                for frame in self._traced - exits.keys():
+                    _expect(frame, frozenset())
+            else:
+                for frame in self._traced:
+                    _expect(frame, site_of(frame).next_offsets)
 
-        def __init__(self, code: CodeType) -> None:
-            self.frames: dict[FrameType, frozenset[int]] = {}
-            self.expected_by = defaultdict[int, set[FrameType]](set)
-            self.turned_off: dict[int, None] = {}
-            set_events = functools.partial(sys.monitoring.set_local_events, _claim_tool_id(), code)
-            self.turn_on = functools.partial(set_events, sys.monitoring.events.INSTRUCTION)
-            self.turn_off = functools.partial(set_events, 0)
+    def close(self) -> None:
+        """Stop tracing."""
+        if self._traced or self._position:
+            self.watch((), lambda _: None)
 
-        def expect(self, frame: FrameType, offsets: frozenset[int]) -> None:
-            """Replace the instructions that a frame expects, and make sure that their events are on."""
-            previous, self.frames[frame] = self.frames[frame], offsets
-            for offset in offsets:
-                self.expected_by[offset].add(frame)
-            for offset in previous - offsets:
-                self.expected_by[offset].discard(frame)
-            if not self.turned_off.keys().isdisjoint(offsets):
-                # Events can only be restored for the whole function. Another stopped thread must not run while they
-                # are off, so make the three calls from native code, where Python does not switch threads.
-                calls: list[Callable[[], None]] = [self.turn_off, self.turn_on, self.turned_off.clear]
-                list(map(operator.call, calls))
-
-    class FrameTracer:
-        """Traces the thread that creates it. That thread has to call `close`."""
-
-        def __init__(self) -> None:
-            self._thread_id = threading.get_ident()
-            self._lock = threading.RLock()
-            self._callbacks: dict[FrameType, Callable[[FrameType], None]] = {}
-            self._traced: set[FrameType] = set()  # The watched frames, and those in which a blocked thread will resume.
-            # The innermost frame and its instruction at the last `refresh`. If two calls in a row find the same
-            # position, the thread counts as blocked.
-            self._position: tuple[FrameType, int] | None = None
-
-        def watch(self, frames: Iterable[FrameType], callback: Callable[[FrameType], None]) -> None:
-            """Replace the frames that are traced. Any thread may call this, one at a time."""
-            with self._lock:
-                self._callbacks = dict.fromkeys(frames, callback)
+    def advance(self, frame: FrameType) -> None:
+        """Handle the event of a traced frame that is about to execute an instruction."""
+        with self._lock:
+            if self._position is not None:  # This is the first event since `refresh` may have found it blocked.
                 self.refresh()
+            if (callback := self._callbacks.get(frame)) is None:
+                return
+            _expect(frame, site_of(frame).next_offsets)
+        callback(frame)
 
-        def refresh(self) -> None:
-            """Check whether the thread is blocked, and trace less if it is. Call this at intervals.
+    def _read_position(self) -> list[FrameType]:
+        """Record where the thread is, and return its stack. Return no frames if the thread is in the tracer."""
+        stack = [] if threading.get_ident() == self._thread_id else stack_of(self._thread_id)
+        if any(frame.f_code is _on_instruction.__code__ for frame in stack):
+            stack = []
+        self._position = (stack[0], stack[0].f_lasti) if stack else None
+        return stack
 
-            Suppose that a task calls `lookup` in a loop, and the thread is blocked in a socket below `lookup`. Other
-            jobs keep passing the instruction after the call of `lookup`. The thread cannot get there before it has
-            left the socket's function, so only that function needs to expect anything.
-            """
-            with self._lock:
-                previous, stack = self._position, self._read_position()
-                exits = _find_exits(stack) if self._callbacks and stack and self._position == previous else {}
-                self._trace(self._callbacks.keys() | exits.keys())
-                for frame, offsets in exits.items():
-                    _expect(frame, offsets)
-                # Read the position once more, in case the thread has moved on while the exits were being set up.
-                if exits and self._read_position() and self._position == previous:
-                    for frame in self._traced - exits.keys():
-                        _expect(frame, frozenset())
-                else:
-                    for frame in self._traced:
-                        _expect(frame, site_of(frame).next_offsets)
+    def _trace(self, frames: set[FrameType]) -> None:
+        """Replace the traced frames. A function has events for as long as any thread traces one of its frames."""
+        with _LOCK:
+            previous, self._traced = self._traced, frames
+            for frame in frames - previous:
+                if (key := id(frame.f_code)) not in _FUNCTIONS:
+                    _FUNCTIONS[key] = _TracedFunction(frame.f_code)
+                _FUNCTIONS[key].frames[frame], _TRACERS[frame] = frozenset(), self
+                _FUNCTIONS[key].turn_on()
+            for frame in previous - frames:
+                function = _FUNCTIONS[key := id(frame.f_code)]
+                function.expect(frame, frozenset())
+                del function.frames[frame], _TRACERS[frame]
+                if not function.frames:
+                    _FUNCTIONS.pop(key).turn_off()
 
-        def close(self) -> None:
-            """Stop tracing."""
-            if self._traced or self._position:
-                self.watch((), lambda _: None)
 
-        def advance(self, frame: FrameType) -> None:
-            """Handle the event of a traced frame that is about to execute an instruction."""
-            with self._lock:
-                if self._position is not None:  # This is the first event since `refresh` may have found it blocked.
-                    self.refresh()
-                if (callback := self._callbacks.get(frame)) is None:
-                    return
-                _expect(frame, site_of(frame).next_offsets)
-            callback(frame)
+def _expect(frame: FrameType, offsets: frozenset[int]) -> None:
+    _FUNCTIONS[id(frame.f_code)].expect(frame, offsets)
 
-        def _read_position(self) -> list[FrameType]:
-            """Record where the thread is, and return its stack. Return no frames if the thread is in the tracer."""
-            stack = [] if threading.get_ident() == self._thread_id else stack_of(self._thread_id)
-            if any(frame.f_code is _on_instruction.__code__ for frame in stack):
-                stack = []
-            self._position = (stack[0], stack[0].f_lasti) if stack else None
-            return stack
 
-        def _trace(self, frames: set[FrameType]) -> None:
-            """Replace the traced frames. A function has events for as long as any thread traces one of its frames."""
-            with _LOCK:
-                previous, self._traced = self._traced, frames
-                for frame in frames - previous:
-                    if (key := id(frame.f_code)) not in _FUNCTIONS:
-                        _FUNCTIONS[key] = _TracedFunction(frame.f_code)
-                    _FUNCTIONS[key].frames[frame], _TRACERS[frame] = frozenset(), self
-                    _FUNCTIONS[key].turn_on()
-                for frame in previous - frames:
-                    function = _FUNCTIONS[key := id(frame.f_code)]
-                    function.expect(frame, frozenset())
-                    del function.frames[frame], _TRACERS[frame]
-                    if not function.frames:
-                        _FUNCTIONS.pop(key).turn_off()
+def _find_exits(stack: list[FrameType]) -> dict[FrameType, frozenset[int]]:
+    """Return the instructions at which a blocked thread can resume, if its call returns and if its call raises."""
+    if site_of(stack[0]).returns:
+        return {}
+    exits = {stack[0]: site_of(stack[0]).next_offsets}
+    for frame in stack:
+        if (handler := site_of(frame).handler_offset) is not None:
+            exits.setdefault(frame, frozenset([handler]))
+            break
+    return exits
 
-    def _expect(frame: FrameType, offsets: frozenset[int]) -> None:
-        _FUNCTIONS[id(frame.f_code)].expect(frame, offsets)
 
-    def _find_exits(stack: list[FrameType]) -> dict[FrameType, frozenset[int]]:
-        """Return the instructions at which a blocked thread can resume, if its call returns and if its call raises."""
-        if site_of(stack[0]).returns:
-            return {}
-        exits = {stack[0]: site_of(stack[0]).next_offsets}
-        for frame in stack:
-            if (handler := site_of(frame).handler_offset) is not None:
-                exits.setdefault(frame, frozenset([handler]))
-                break
-        return exits
+@functools.cache
+def _claim_tool_id() -> int:
+    tool_id = next(each for each in _TOOL_IDS if sys.monitoring.get_tool(each) is None)
+    sys.monitoring.use_tool_id(tool_id, "echomq")
+    sys.monitoring.register_callback(tool_id, sys.monitoring.events.INSTRUCTION, _on_instruction)
+    return tool_id
 
-    @functools.cache
-    def _claim_tool_id() -> int:
-        tool_id = next(each for each in _TOOL_IDS if sys.monitoring.get_tool(each) is None)
-        sys.monitoring.use_tool_id(tool_id, "echomq")
-        sys.monitoring.register_callback(tool_id, sys.monitoring.events.INSTRUCTION, _on_instruction)
-        return tool_id
 
-    def _on_instruction(code: CodeType, offset: int) -> object:
-        """Handle an instruction event of any thread, and turn the event off if no traced frame expects it."""
-        frame, key = sys._getframe(1), id(code)  # noqa: SLF001 - documented
-        if (tracer := _TRACERS.get(frame)) is not None:
-            tracer.advance(frame)
-            return None
-        # This frame belongs to a job that is not being stopped. Make no call from here on: during a call, Python could
-        # switch to a thread that starts to expect this instruction, and its event would then be turned off.
-        try:
-            function = _FUNCTIONS[key]
-        except KeyError:
-            return None
-        if function.expected_by[offset]:
-            return None
-        function.turned_off[offset] = None
-        return sys.monitoring.DISABLE
-
-else:
-
-    class FrameTracer:
-        """Traces the thread that creates it. That thread has to call `close`."""
-
-        def __init__(self) -> None:
-            self._frames: set[FrameType] = set()
-            self._thread_state = _c_api().get_thread_state()
-            self._debugger = sys.gettrace()
-
-        def watch(self, frames: Iterable[FrameType], callback: Callable[[FrameType], None]) -> None:
-            """Replace the frames that are traced. Any thread may call this, one at a time."""
-            previous, self._frames = self._frames, set(frames)
-            for frame in previous - self._frames:
-                frame.f_trace_opcodes = False
-            for frame in self._frames:  # A debugger that was in the middle of an event has reset `f_trace`.
-                if frame not in previous or not isinstance(frame.f_trace, functools.partial):
-                    self._attach(frame, callback)
-
-        def refresh(self) -> None:
-            """Do nothing, because this tracer costs other threads nothing while its own thread is blocked."""
-
-        def close(self) -> None:
-            """Stop tracing."""
-            self._frames = set()
-            if sys.gettrace() is _ignore_new_frame:
-                with _LOCK:
-                    sys.settrace(self._debugger)
-
-        def _attach(self, frame: FrameType, callback: Callable[[FrameType], None]) -> None:
-            with _LOCK:
-                frame.f_trace = functools.partial(self._trace, callback)
-                frame.f_trace_opcodes = True
-                _c_api().start_tracing(self._thread_state)
-
-        def _trace(self, callback: Callable[[FrameType], None], frame: FrameType, event: str, _value: object) -> None:
-            if event == "opcode" and frame in self._frames:
-                try:
-                    callback(frame)
-                except BaseException:
-                    # When a trace function raises, Python turns tracing off and then drops `f_trace`. The task may
-                    # swallow the exception, so a finalizer on `f_trace` turns tracing on again.
-                    weakref.finalize(frame.f_trace, self._resume, frame, callback)
-                    # Turning tracing off also sets a tracer, which needs the lock. `_resume` releases it.
-                    _LOCK.acquire()
-                    raise
-
-        def _resume(self, frame: FrameType, callback: Callable[[FrameType], None]) -> None:
-            _LOCK.release()
-            self._attach(frame, callback)
-
-    def _ignore_new_frame(*_event: object) -> None: ...
-
-    class _CApi:
-        """Does what `sys.settrace` does, but for another thread."""
-
-        def __init__(self) -> None:
-            from ctypes import PYFUNCTYPE, Structure, c_int, c_void_p, py_object, pythonapi  # noqa: PLC0415 - slow
-
-            class ThreadState(Structure):
-                """The start of `PyThreadState` in `cpython/pystate.h`, which is the same in every 3.11 release."""
-
-                _fields_ = (
-                    ("links", c_void_p * 3),
-                    ("counters", c_int * 7),
-                    ("cframe", c_void_p),
-                    ("c_profilefunc", c_void_p),
-                    ("c_tracefunc", c_void_p),
-                )
-
-            self.get_thread_state: Any = PYFUNCTYPE(c_void_p)(("PyThreadState_Get", pythonapi))
-            self._set_trace = PYFUNCTYPE(c_int, c_void_p, c_void_p, py_object)(("_PyEval_SetTrace", pythonapi))
-            # The C function that calls a Python tracer is not exported, so see which one `sys.settrace` installs.
-            debugger = sys.gettrace()
-            with _LOCK:
-                sys.settrace(_ignore_new_frame)
-                self._trampoline = ThreadState.from_address(self.get_thread_state()).c_tracefunc
-                sys.settrace(debugger)
-
-        def start_tracing(self, thread_state: int) -> None:
-            self._set_trace(thread_state, self._trampoline, _ignore_new_frame)
-
-    _c_api: Final = functools.cache(_CApi)
+def _on_instruction(code: CodeType, offset: int) -> object:
+    """Handle an instruction event of any thread, and turn the event off if no traced frame expects it."""
+    frame, key = sys._getframe(1), id(code)  # noqa: SLF001 - documented
+    if (tracer := _TRACERS.get(frame)) is not None:
+        tracer.advance(frame)
+        return None
+    # This frame belongs to a job that is not being stopped. Make no call from here on: during a call, Python could
+    # switch to a thread that starts to expect this instruction, and its event would then be turned off.
+    try:
+        function = _FUNCTIONS[key]
+    except KeyError:
+        return None
+    if function.expected_by[offset]:
+        return None
+    function.turned_off[offset] = None
+    return sys.monitoring.DISABLE

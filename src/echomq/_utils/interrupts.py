@@ -33,7 +33,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from itertools import takewhile
 from types import CodeType, FrameType
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.frame_tracer import FrameTracer, stack_from, stack_of
@@ -51,8 +51,6 @@ from echomq._utils.safe_points import (
 if TYPE_CHECKING:  # A sync producer does not import it.
     import asyncio
 
-F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
 
 _OVERDUE_WAIT_S: Final = 0.01
 """How long `limit_wait` lets a wait last after the deadline, until another thread or process requests the stop."""
@@ -170,7 +168,7 @@ class Interrupt:
         else:
             _warn_of_unknown_python()
 
-    def call(self, is_interruptible: bool, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:  # noqa: FBT001
+    def call[T](self, is_interruptible: bool, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:  # noqa: FBT001
         """Call a function with interruptions allowed or not, and then restore the previous setting."""
         __tracebackhide__ = True
         was_allowed = self._is_allowed
@@ -379,7 +377,7 @@ def _is_committing(thread_id: int) -> bool:
     return any(frame.f_code in _COMMITS for frame in stack_of(thread_id))
 
 
-def interruptible(function: F, *, keeps_result: bool = False) -> F:
+def interruptible[F: Callable[..., Any]](function: F, *, keeps_result: bool = False) -> F:
     """Wrap a function of the application, so that its job can be interrupted in it.
 
     If a stop was requested but the function returns without reaching a safe point, the wrapper raises the exception.
@@ -398,14 +396,14 @@ def interruptible(function: F, *, keeps_result: bool = False) -> F:
     return cast("F", wrapper)
 
 
-def shield(function: F) -> F:
+def shield[F: Callable[..., Any]](function: F) -> F:
     """Wrap a function so that it cannot be interrupted. Outside an `Interrupt` block, return it as is."""
     if (interrupt := _BY_THREAD.get(threading.get_ident())) is None:
         return function
     return cast("F", functools.partial(interrupt.call, False, function))  # noqa: FBT003 - positional-only
 
 
-def shielded(function: F) -> F:
+def shielded[F: Callable[..., Any]](function: F) -> F:
     """Mark a function that an application can call, and that must not be cut short when its job is stopped."""
 
     @functools.wraps(function)
@@ -416,7 +414,7 @@ def shielded(function: F) -> F:
     return cast("F", wrapper)
 
 
-def shielded_iterator(function: F) -> F:
+def shielded_iterator[F: Callable[..., Any]](function: F) -> F:
     """Like `shielded`, for a function that returns an iterator. The body of the caller's loop is not shielded."""
 
     @functools.wraps(function)
@@ -439,7 +437,7 @@ def limit_wait(seconds: float) -> float:
     return min(seconds, _MAX_WAIT_S, max(interrupt.deadline - SYSTEM_CLOCK.monotonic(), _OVERDUE_WAIT_S))
 
 
-def _iterate_shielded(items: Iterator[T]) -> Generator[T, None, None]:
+def _iterate_shielded[T](items: Iterator[T]) -> Generator[T]:
     end = cast("T", object())
     try:
         while (item := shield(next)(items, end)) is not end:
@@ -462,9 +460,6 @@ def _trim_traceback(error: BaseException) -> None:
             last_foreign.tb_next = None
         elif not str(trace.tb_frame.f_globals.get("__name__")).startswith("echomq."):
             last_foreign = trace
-        # Before Python 3.13, `f_locals` is a copy that keeps the variables alive if an error tracker has read it.
-        # Reading it again refreshes that copy.
-        trace.tb_frame.f_locals  # noqa: B018 - read for its side effect
         if trace.tb_next is not None and trace.tb_next.tb_frame.f_globals.get("__name__") == FrameTracer.__module__:
             trace.tb_next = None
         trace = trace.tb_next

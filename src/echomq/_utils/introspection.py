@@ -1,23 +1,18 @@
 """Variants of `inspect` functions that cover callable objects and tolerate undefined names in annotations.
 
-Python 3.14 allows unquoted forward references, for which `inspect` raises `NameError` by default.
+Python allows unquoted forward references, for which `inspect` raises `NameError` by default.
 """
 
 import builtins
 import inspect
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    get_annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
-    get_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
-else:
-    get_annotations = inspect.get_annotations
-    get_signature = inspect.signature
+get_annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
+get_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 
 
 def find_loaded_class(module: str, qualname: str) -> type | None:

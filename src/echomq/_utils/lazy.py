@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import import_module
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from echomq._utils.platforms import register_at_fork
 
@@ -59,22 +59,6 @@ class LazyModule:
         if self._module is None:
             self._module = import_module(self._name)
         return getattr(self._module, name)
-
-
-class _CachedAttribute:
-    """Like `cached_property`, without the lock that it holds in Python 3.11, which a forked child could inherit."""
-
-    def __init__(self, compute: Callable[[Any], object]) -> None:
-        self._compute = compute
-
-    def __get__(self, instance: object, _owner: type) -> object:
-        return self if instance is None else vars(instance).setdefault(self._compute.__name__, self._compute(instance))
-
-
-if TYPE_CHECKING:
-    cached_attribute = property
-else:
-    cached_attribute = _CachedAttribute
 
 
 def lazy_exports(

@@ -28,14 +28,12 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self, TypeVar, cast, overload
+from typing import Any, Final, NamedTuple, Self, cast, overload
 from urllib.parse import quote, quote_plus, unquote
 
 from echomq._utils.error_text import CIPHERTEXT_TAG, split_cause
 from echomq._utils.paths import get_path
 from echomq.errors import InvalidOptionError
-
-T = TypeVar("T")
 
 REDACTED: Final = "[redacted]"
 """Shown in place of a hidden value."""
@@ -182,7 +180,7 @@ _log: Final = logging.getLogger("echomq")
 _IS_IN_HOOK: Final = ContextVar("echomq_is_in_redact_hook", default=False)
 
 
-def redact(value: T) -> T:
+def redact[T](value: T) -> T:
     """Return a copy of text, bytes or nested data in which whatever looks like a secret is replaced by `REDACTED`.
 
     Redact text before truncating it, because part of a secret may not be recognized. See also `Redactor.preview`.
@@ -224,7 +222,7 @@ class SecretValues:
     def __bool__(self) -> bool:
         return not self._is_empty
 
-    def hide(self, value: T) -> T:
+    def hide[T](self, value: T) -> T:
         """Return a copy of text or nested data in which the secrets are replaced by `REDACTED`."""
         if self._is_empty:
             return value
@@ -412,7 +410,7 @@ class Redactor:
         masked = {name: value for name, value in hooked.items() if name in values and _is_mask(value, values[name])}
         return self._get_quotes().redact(hooked) | self._get_quotes(uses_hook=False).redact(masked)
 
-    def preview(self, value: T, show: Callable[[T], str], length: int) -> str:
+    def preview[T](self, value: T, show: Callable[[T], str], length: int) -> str:
         """Return the first `length` characters of `show(value)`, and only pass to `show` as much of `value` as needed.
 
         `show` redacts its argument with this redactor, and writes the items in their order, as JSON or `repr` would.
@@ -427,7 +425,7 @@ class Redactor:
             room *= 4  # Much of the start is hidden, so later parts are shown too.
         return show(value)[:length]
 
-    def hide(self, value: T, *, uses_hook: bool = True) -> T:
+    def hide[T](self, value: T, *, uses_hook: bool = True) -> T:
         """Return what may be shown of something that the hook has no name for, such as a line of the worker's log.
 
         Without `uses_hook`, no code of the application runs, and the values that only the hook hides stay visible.
@@ -505,7 +503,7 @@ class _Cutter:
             return type(value)(self.cut(item, depth + 1) for item in self._while_room(value))
         return value
 
-    def _while_room(self, items: Iterable[T]) -> Iterator[T]:
+    def _while_room[T](self, items: Iterable[T]) -> Iterator[T]:
         for item in items:
             if self._room <= 0:
                 self.has_cut = True

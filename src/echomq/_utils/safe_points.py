@@ -41,8 +41,8 @@ from typing import Any, Final, NamedTuple
 NEWEST_KNOWN_PYTHON: Final = (3, 15)
 """Bytecode changes in every version. Raise this number only once the tests of this module pass on the new version."""
 
-_CALLS: Final = ("PRECALL", "CALL", "CALL_KW", "CALL_FUNCTION_EX")
-_RETURNS: Final = ("RETURN_VALUE", "RETURN_CONST", "YIELD_VALUE")
+_CALLS: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
+_RETURNS: Final = ("RETURN_VALUE", "YIELD_VALUE")
 _RAISES: Final = ("RAISE_VARARGS", "RERAISE")
 _JUMPS: Final = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
 _TESTS: Final = ("LOAD_", "TO_BOOL", "COMPARE_OP", "IS_OP", "CONTAINS_OP")
@@ -207,8 +207,8 @@ class _Listing:
         return "POP_JUMP" in next(name for name in self.names[index:] if not name.startswith(_TESTS))
 
     def find_calls(self) -> set[int]:
-        """Return the first instruction of each call. In Python 3.11, most calls consist of PRECALL and CALL."""
-        return {index for index, name in enumerate(self.names) if name in _CALLS and self.names[index - 1] != "PRECALL"}
+        """Return the instructions that make a call."""
+        return {index for index, name in enumerate(self.names) if name in _CALLS}
 
     def find_block_ends(self) -> set[int]:
         """Return the last instructions of the `try` and `with` blocks that make a call."""
@@ -243,14 +243,9 @@ class _Listing:
 
     def _name_manager(self, start: int) -> tuple[str, ...]:
         """Return the variable and the attributes after `with`, given the first instruction in the block."""
-        index = start - 1
-        if self.names[index] == "BEFORE_WITH":
-            index -= 1
-        elif self.names[index - 1 : start] == ["LOAD_SPECIAL", "CALL"]:  # Since Python 3.14.
-            index = max(each for each in range(index) if self.names[each] == "COPY") - 1
-        else:
+        if self.names[start - 2 : start] != ["LOAD_SPECIAL", "CALL"]:
             return ()
-        last = index
+        last = index = max(each for each in range(start - 1) if self.names[each] == "COPY") - 1
         while self.names[index] == "LOAD_ATTR":
             index -= 1
         # A jump into the name or to its end belongs to an expression such as `atomic() if is_write else lock`.
@@ -334,12 +329,11 @@ class _Listing:
         if self.names[index] not in (*_CALLS, "WITH_EXCEPT_START"):
             return "other"
         # In `with open(path):`, the calls of `open` and of `__exit__` can have the same position.
-        following = self.names[index + 1 : index + 3]
-        return "manager" if "BEFORE_WITH" in following or "LOAD_SPECIAL" in following else "call"
+        return "manager" if "LOAD_SPECIAL" in self.names[index + 1 : index + 3] else "call"
 
 
 def _variables_of(instruction: dis.Instruction) -> set[object]:
-    """Return the names that an instruction loads or stores. Since Python 3.13, one instruction can have two."""
+    """Return the names that an instruction loads or stores. One instruction can have two."""
     return set(instruction.argval) if isinstance(instruction.argval, tuple) else {instruction.argval}
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.util import find_spec
 from types import FrameType
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import typer
 
@@ -26,9 +26,6 @@ _MODULES_BY_EXTRA: Final = {
 _SERVICE_LINK_SCHEMES: Final = ("tcp://", "udp://", "sctp://")
 
 
-F = TypeVar("F", bound=Callable[..., int | None])
-
-
 class _Terminated(BaseException):
     """The SIGTERM counterpart of `KeyboardInterrupt`."""
 
@@ -38,7 +35,9 @@ def command_group(name: str, help_text: str) -> typer.Typer:
     return typer.Typer(name=name, help=help_text, no_args_is_help=True, rich_markup_mode=None, add_completion=False)
 
 
-def command(group: typer.Typer, name: str | None = None, *, examples: Sequence[str]) -> Callable[[F], F]:
+def command[F: Callable[..., int | None]](
+    group: typer.Typer, name: str | None = None, *, examples: Sequence[str]
+) -> Callable[[F], F]:
     """Register a function as a command that is executed through `run_command`.
 
     Args:

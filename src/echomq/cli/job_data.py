@@ -46,7 +46,7 @@ def payload_fields(payload: bytes | None, redactor: Redactor | None) -> Record:
         return value_fields("payload", payload, None, redactor)
     try:
         arguments = decode_stored_arguments(envelope.arguments(encoding, max_bytes=MAX_DISPLAYED_BYTES), encoding)
-    except (DecodeError, msgspec.MsgspecError, ValueError, RecursionError):
+    except DecodeError, msgspec.MsgspecError, ValueError, RecursionError:
         return {"payload": REDACTED}
     headers, redactor = envelope.headers or {}, redactor_for(payload, redactor)
     shown = {

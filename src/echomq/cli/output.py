@@ -11,7 +11,7 @@ import shutil
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, TextIO, TypeAlias
+from typing import TYPE_CHECKING, Final, TextIO
 
 import msgspec
 
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from echomq.engine.tasks.status import WaitReason
 
 
-JsonValue: TypeAlias = "str | int | float | bool | Sequence[JsonValue] | Mapping[str, JsonValue] | None"
-Record: TypeAlias = dict[str, JsonValue]
+type JsonValue = str | int | float | bool | Sequence[JsonValue] | Mapping[str, JsonValue] | None
+type Record = dict[str, JsonValue]
 
 _MAX_VALUE_LENGTH: Final = 200
 _MIN_LAST_COLUMN_WIDTH: Final = 20

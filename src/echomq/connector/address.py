@@ -21,7 +21,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from msgspec import Struct
@@ -38,8 +38,6 @@ if TYPE_CHECKING:
 else:
     ssl = LazyModule("ssl")
 
-
-T = TypeVar("T")
 
 _URL_VARIABLE: Final = "ECHOMQ_URL"
 _EMBEDDED_VARIABLE: Final = "ECHOMQ_EMBEDDED"
@@ -247,7 +245,7 @@ class _Query:
             raise InvalidUrlError(f"{names[0]} has conflicting values")
         return values[0] if values else None
 
-    def convert(self, name: str, converter: Callable[[str], T], expected: str, *, unique: bool = False) -> T | None:
+    def convert[T](self, name: str, converter: Callable[[str], T], expected: str, *, unique: bool = False) -> T | None:
         text = self.get(name, unique=unique)
         return None if text is None else _convert(name, text, converter, expected)
 
@@ -268,7 +266,7 @@ class _Query:
             raise InvalidUrlError(f"query parameter {position} is not supported. {_ENCODING_HINT}")
 
 
-def _convert(name: str, text: str, converter: Callable[[str], T], expected: str) -> T:
+def _convert[T](name: str, text: str, converter: Callable[[str], T], expected: str) -> T:
     with suppress(ValueError, KeyError):  # Their messages quote the text, so they must not be chained.
         return converter(text)
     raise InvalidUrlError(f"{name} must be {expected}")

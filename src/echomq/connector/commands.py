@@ -5,15 +5,13 @@ command* is an ordinary Valkey command, such as `INFO`. `command_call` wraps one
 its errors are reported in the same way.
 """
 
-from typing import Final, TypeVar
+from typing import Final
 
 from echomq.connector.address import Address
 from echomq.connector.handshake import HandshakeSettings
 from echomq.connector.options import ConnectionOptions
 from echomq.errors import EchoMQError
 from echomq.protocol.call import Call, ErrorReply, MalformedReplyError, Reply, Transition
-
-T = TypeVar("T")
 
 CommandArg = bytes | str | int
 
@@ -37,7 +35,7 @@ def _reject_error(reply: Reply) -> Reply:
     return reply
 
 
-def decode_or_error(call: Call[T], result: Reply | EchoMQError) -> T | EchoMQError:
+def decode_or_error[T](call: Call[T], result: Reply | EchoMQError) -> T | EchoMQError:
     """Decode a reply, returning any error instead of raising it."""
     if isinstance(result, EchoMQError):
         return result

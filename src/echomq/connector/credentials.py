@@ -11,12 +11,12 @@ import re
 import traceback
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias, cast
+from typing import Final, cast
 
 from echomq._utils.errors import CredentialsError
 from echomq.errors import InvalidOptionError
 
-CredentialsCallback: TypeAlias = Callable[[], str | tuple[str, str]]
+CredentialsCallback = Callable[[], str | tuple[str, str]]
 """Returns a password, or a username and a password. May block, and is called from several threads."""
 
 CREDENTIALS_VARIABLE: Final = "ECHOMQ_CREDENTIALS"

@@ -18,7 +18,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.connector.handshake import ServerInfo
@@ -31,7 +31,7 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE, MAX_REQUEST_ARGS
 _log: Final = logging.getLogger("echomq.connector")
 
 
-AnyCall: TypeAlias = Call[object]
+type AnyCall = Call[object]
 
 
 class Dispatcher(Protocol):
@@ -62,7 +62,7 @@ class Dispatcher(Protocol):
         ...
 
 
-DispatcherFactory: TypeAlias = Callable[[], Dispatcher]
+type DispatcherFactory = Callable[[], Dispatcher]
 
 
 MAX_RESENDS: Final = 16

@@ -25,7 +25,7 @@ import logging
 import re
 from collections.abc import Generator, Iterable
 from dataclasses import dataclass, fields, replace
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import UnconfirmedError
@@ -38,9 +38,7 @@ from echomq.errors import DurabilityError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.keys import BARRIER_KEY, QueueKeys
 
-T = TypeVar("T")
-
-Steps: TypeAlias = Generator[list[Call[object]], list[Reply], T]
+type Steps[T] = Generator[list[Call[object]], list[Reply], T]
 """Yields raw commands to pipeline and receives their replies, until it returns a result."""
 
 # The most waits for one write while only some replicas respond. With the default timeout of two seconds, they outlast

@@ -27,7 +27,7 @@ from echomq.protocol.keys import DATA_VERSION, DATA_VERSION_KEY, VERSION_KEY
 
 Command = tuple[bytes | int, ...]
 Handshake = Generator[Command | list[Command], Reply, "ServerInfo"]
-Step = Generator[Command, Reply, None]
+Step = Generator[Command, Reply]
 
 
 class ServerNotReadyError(DisconnectedError):

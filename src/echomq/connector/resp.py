@@ -17,7 +17,7 @@ RESP3 pushes can arrive between replies. RESP3 attributes are not handled, becau
 from collections import deque
 from collections.abc import Collection, Sequence
 from enum import Enum, auto
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import hiredis
 from msgspec import Struct
@@ -26,8 +26,6 @@ from echomq._utils.errors import OverloadedError, unexpected_hello_error
 from echomq.connector.handshake import Command, HandshakeSettings, ServerInfo, handshake
 from echomq.errors import ClosedError, EchoMQError, ProtocolError
 from echomq.protocol.call import ErrorReply, Reply
-
-Entry = TypeVar("Entry")
 
 MAX_REPLY_BYTES: Final = 1 << 30
 """An incomplete reply larger than this is a protocol error."""
@@ -50,14 +48,14 @@ class ConnectionState(Enum):
     DEAD = auto()
 
 
-# Enum member lookups are slow in Python 3.11, and each call makes six.
+# A global is faster to look up than an enum member, and each call makes six such lookups.
 _HANDSHAKE: Final = ConnectionState.HANDSHAKE
 _READY: Final = ConnectionState.READY
 _CLOSING: Final = ConnectionState.CLOSING
 _DEAD: Final = ConnectionState.DEAD
 
 
-class Unanswered(Struct, Generic[Entry], frozen=True, kw_only=True):
+class Unanswered[Entry](Struct, frozen=True, kw_only=True):
     """The entries pending when a connection was aborted. Those in `sent` may or may not have executed."""
 
     sent: Sequence[Entry]
@@ -88,7 +86,7 @@ def pack(command: Sequence[bytes | str | int]) -> bytes:
     return b"".join(pieces)
 
 
-class RespProtocol(Generic[Entry]):
+class RespProtocol[Entry]:
     """Matches replies to commands. The caller does the I/O and enforces timeouts.
 
     Attributes:

@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
@@ -49,10 +49,10 @@ class User:
     read_only: bool = False
 
 
-AuthResult: TypeAlias = str | User | Response | None
+AuthResult = str | User | Response | None
 """A name or a `User` to allow the request, None to deny it, or a response to send instead, such as a redirect."""
 
-AuthCallback: TypeAlias = Callable[[Request], AuthResult | Awaitable[AuthResult]]
+AuthCallback = Callable[[Request], AuthResult | Awaitable[AuthResult]]
 """Called with each Starlette request. A sync function runs in a thread. It can also raise `HTTPException`."""
 
 

@@ -7,7 +7,7 @@ The dashboard's pages use this for the details of one job (`job_data`), and for 
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from echomq._utils.redaction import ENCRYPTED, Redactor
 from echomq.dashboard.formatting import clip, size
@@ -16,8 +16,6 @@ from echomq.features.output.snapshot import StoredOutput
 from echomq.serialization.envelope import decode_envelope, find_undecrypted
 from echomq.serialization.results import decode_stored_result
 from echomq.tasks import JobRecord
-
-T = TypeVar("T")
 
 _MAX_LENGTH: Final = 20_000
 _MAX_STRING_LENGTH: Final = 2_000
@@ -105,7 +103,7 @@ def format_value(value: object, limit: int = _MAX_LENGTH, *, indent: bool = True
     return clip("".join(parts), limit)
 
 
-def _preview(redactor: Redactor, value: T, redact: Callable[[T], object]) -> str:
+def _preview[T](redactor: Redactor, value: T, redact: Callable[[T], object]) -> str:
     """Return `format_value(redact(value))`, without redacting the part that is not shown."""
     # The higher limit lets the redactor see how the text goes on.
     start = redactor.preview(value, lambda part: format_value(redact(part), _MAX_LENGTH * 5 // 4), _MAX_LENGTH + 1)

@@ -8,7 +8,7 @@ The dashboard's queue, search and error pages call this module. A search may hav
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from starlette.requests import Request
 
@@ -33,8 +33,6 @@ from echomq.serialization.secrets import redactor_for
 
 _PAGE_SIZE: Final = 50
 _MAX_CURSOR_LENGTH: Final = 20_000  # It has a position for each shard.
-
-T = TypeVar("T", "Listing", ErrorSummary)
 
 
 class _Row(NamedTuple):
@@ -112,7 +110,9 @@ async def read_queue_info(request: Request, queue: str) -> QueueInfo:
     return add_scheduled(totals, ScheduledCounts() if found is None else found.value)
 
 
-async def _latest(request: Request, key: tuple[object, ...], start: Callable[[], AsyncIterator[T]]) -> T:
+async def _latest[T: ("Listing", ErrorSummary)](
+    request: Request, key: tuple[object, ...], start: Callable[[], AsyncIterator[T]]
+) -> T:
     async def merge_small_batches() -> AsyncIterator[T]:
         """Skip partial results until many jobs were read, so that a small search finishes within one request."""
         reported = 0

@@ -29,7 +29,7 @@ class PageThread:
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
-        self._by_host_loop: dict[asyncio.AbstractEventLoop, tuple[LoopThread, AsyncGenerator[None, None]]] = {}
+        self._by_host_loop: dict[asyncio.AbstractEventLoop, tuple[LoopThread, AsyncGenerator[None]]] = {}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI connection. `SecurityMiddleware` has limited the size of its body."""
@@ -58,7 +58,7 @@ class PageThread:
             await anext(finalizer)
         await asyncio.wrap_future(self._by_host_loop[host_loop][0].submit(coroutine))
 
-    async def _stop_with(self, host_loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
+    async def _stop_with(self, host_loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None]:
         """Stop the thread when this generator is closed, which happens when the host's loop ends.
 
         A mounted application gets no lifespan events, but `asyncio.run` closes every suspended async generator.

@@ -5,15 +5,12 @@ show those queues, so this module falls back on the last known list of queues, a
 """
 
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from starlette.requests import Request
 
 from echomq.app import EchoMQ, state_of
 from echomq.errors import ConnectionFailedError, OutcomeUnknownError
 from echomq.features.admin.workers.activity import WorkerInfo
-
-T = TypeVar("T")
 
 
 class Registry:
@@ -42,10 +39,10 @@ class Registry:
         return await tolerate_outage(request, self._app.ainspector().workers(queue))
 
 
-async def tolerate_outage(request: Request, read: Awaitable[T]) -> T | None:
+async def tolerate_outage[T](request: Request, read: Awaitable[T]) -> T | None:
     """Read global keys. If their cluster node has failed, return None and have the page say so."""
     try:
         return await read
-    except (ConnectionFailedError, OutcomeUnknownError):
+    except ConnectionFailedError, OutcomeUnknownError:
         request.state.registry_failed = True
         return None

@@ -8,7 +8,7 @@ best snapshot that is available, and gets a newer one when it refreshes itself.
 import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import create_lazy_task, wait_event
@@ -28,11 +28,8 @@ class Snapshot(Protocol):
         """Whether this is the last snapshot of the pass."""
 
 
-T = TypeVar("T", bound=Snapshot)
-
-
 @dataclass(slots=True)
-class _Scan(Generic[T]):
+class _Scan[T: Snapshot]:
     used_at: float = 0.0
     is_urgent: bool = False
     snapshot: T | None = None
@@ -71,7 +68,9 @@ class Scans:
         self._tasks: set[asyncio.Task[None]] = set()
         self._paused_until = 0.0
 
-    async def latest(self, key: Hashable, start: Callable[[], AsyncIterator[T]], *, is_urgent: bool = False) -> T:
+    async def latest[T: Snapshot](
+        self, key: Hashable, start: Callable[[], AsyncIterator[T]], *, is_urgent: bool = False
+    ) -> T:
         """Return the best snapshot that is available after waiting for at most one batch.
 
         That is the last complete snapshot or, during the first pass, the most recent incomplete one. A pass that
@@ -127,7 +126,7 @@ class Scans:
             if scan.first_batch.is_set():  # Otherwise a request may be waiting for it.
                 self._discard(key)
 
-    def _start(self, key: Hashable, scan: _Scan[T], start: Callable[[], AsyncIterator[T]]) -> None:
+    def _start[T: Snapshot](self, key: Hashable, scan: _Scan[T], start: Callable[[], AsyncIterator[T]]) -> None:
         first_batch = scan.first_batch = asyncio.Event()
         scan.requested = asyncio.Event()  # The last pass may have run on an event loop that has ended.
         scan.task = create_lazy_task(asyncio.get_running_loop(), self._run(key, scan, start))
@@ -135,7 +134,7 @@ class Scans:
         scan.task.add_done_callback(self._tasks.discard)
         self._tasks.add(scan.task)
 
-    async def _run(self, key: Hashable, scan: _Scan[T], start: Callable[[], AsyncIterator[T]]) -> None:
+    async def _run[T: Snapshot](self, key: Hashable, scan: _Scan[T], start: Callable[[], AsyncIterator[T]]) -> None:
         batches, busy_s, started_at = 0, 0.0, self._clock()
         try:
             async for snapshot in start():
@@ -161,7 +160,7 @@ class Scans:
         else:
             scan.next_pass_at = self._clock() + max(_MIN_REST_S, busy_s * _REST_FACTOR)
 
-    async def _wait_for_reader(self, scan: _Scan[T]) -> None:
+    async def _wait_for_reader[T: Snapshot](self, scan: _Scan[T]) -> None:
         """Suspend a pass whose page is closed or hidden, until it is requested again or evicted."""
         while self._clock() - scan.used_at > _MAX_UNWATCHED_S:
             scan.requested.clear()

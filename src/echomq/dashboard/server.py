@@ -29,7 +29,7 @@ def listen(host: str, port: int) -> socket.socket:
         raise InvalidOptionError("--port", port, f"between 0 and {_MAX_PORT}")
     try:
         found = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         raise InvalidOptionError("--host", host, "an address of this machine, such as 127.0.0.1 or 0.0.0.0") from None
     # Prefer an IPv4 address.
     family, *_, address = min(found, key=lambda entry: entry[0] != socket.AF_INET)

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, overload
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import jinja2
@@ -44,8 +44,6 @@ from echomq.features.admin.inspection.queues import Backlog
 from echomq.features.admin.search.filters import mask_filter
 from echomq.features.audit.entries import MAX_TARGET_FIELDS, within_action
 from echomq.wiring.clients_aio import AsyncClients
-
-T = TypeVar("T")
 
 CANCEL_REASON: Final = "requested in the dashboard"
 SELECTABLE_STATES: Final = {
@@ -207,7 +205,7 @@ def choice_param(params: Mapping[str, Any], name: str, choices: Collection[str],
     return text
 
 
-def paginate(params: Mapping[str, Any], items: Sequence[T], size: int) -> tuple[Sequence[T], int | None]:
+def paginate[T](params: Mapping[str, Any], items: Sequence[T], size: int) -> tuple[Sequence[T], int | None]:
     """Return the items that the `page` parameter selects, and the number of the next page if there is one."""
     page = int_param(params, "page", minimum=1, maximum=_MAX_PAGE, default=1)
     return items[(page - 1) * size : page * size], page + 1 if len(items) > page * size else None
@@ -219,7 +217,7 @@ async def read_backlog(request: Request, queue: str) -> Backlog:
     return await scans.latest(("backlog", queue), lambda: get_clients(request).merged_queue(queue).scan_backlog())
 
 
-async def read_each(
+async def read_each[T](
     queues: Sequence[str], read: Callable[[str], Awaitable[T]]
 ) -> tuple[dict[str, T], dict[str, EchoMQError]]:
     """Read queues concurrently and collect their errors, so that a failed cluster node hides only its own queues.

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -43,8 +43,6 @@ from echomq.protocol.workflows.records import NodeInfo, NodeState, WorkflowInfo
 from echomq.serialization.envelope import decode_envelope
 from echomq.serialization.secrets import redactor_for
 
-K = TypeVar("K")
-T = TypeVar("T")
 _Shard = tuple[str, int]  # A queue, and the index of one of its shards.
 
 _UNKNOWN: Final = "queued or running"
@@ -219,7 +217,7 @@ def _keys_of(request: Request, shard: _Shard) -> QueueKeys:
     return QueueKeys(queue, get_app(request).namespace, index)
 
 
-async def _read_available(request: Request, calls: Mapping[K, Call[T]]) -> dict[K, T]:
+async def _read_available[K, T](request: Request, calls: Mapping[K, Call[T]]) -> dict[K, T]:
     """Return the verdicts of the calls that succeed, so that a node's unreachable queue does not hide the workflow."""
     try:
         verdicts = await get_clients(request).runner.run_all([*calls.values()]) if calls else []

@@ -16,7 +16,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import LoopThread
@@ -29,8 +29,6 @@ from echomq.features.admin.inspection.queues import Backlog, QueueInfo, add_sche
 from echomq.features.admin.workers.activity import WorkerInfo
 from echomq.protocol.retention.records import QueueMemory
 from echomq.protocol.search.records import ScheduledCounts
-
-T = TypeVar("T")
 
 # Without this limit, the first request for a queue could take three connection timeouts to fail.
 _RESPONSE_TIMEOUT_S: Final = 5.0
@@ -107,7 +105,7 @@ class QueueReader:
                 poller.thread.stop()
 
 
-class _CostlyValue(Generic[T]):
+class _CostlyValue[T]:
     """A part of a queue's reading that is read less often than the rest."""
 
     _value: T
@@ -202,7 +200,7 @@ class _Poller:
         return QueueReading(info, backlog, findings, memory)
 
 
-class _CachedRead(Generic[T]):
+class _CachedRead[T]:
     """A read that never runs concurrently with itself, and not again until its result has expired.
 
     Attributes:

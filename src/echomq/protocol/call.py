@@ -11,7 +11,7 @@ returns the verdict, it waits until the write has reached the disk ("fsync") or 
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Generic, Literal, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -51,16 +51,15 @@ class MalformedReplyError(Exception):
 
 
 # A parsed RESP value: None, bool, int, float, bytes, ErrorReply, or a list or dict of these.
-Reply: TypeAlias = object
+type Reply = object
 
 
-T = TypeVar("T")
 Verdict_co = TypeVar("Verdict_co", covariant=True)
 
 # A command argument. Integers are sent in decimal.
 Arg = bytes | int | JobId
 
-Effect: TypeAlias = Literal["write", "claim", "read", "renewal", "report", "maintenance"]
+type Effect = Literal["write", "claim", "read", "renewal", "report", "maintenance"]
 """What a transition changes, which decides whether the durability levels above "memory" confirm it.
 
 Confirmed:
@@ -157,7 +156,7 @@ class Transition(Struct, frozen=True, kw_only=True):
         args = _format_names(self.args, self.optional_args, self.more_args)
         return f"{self.name} takes the keys {keys} and the arguments {args}"
 
-    def for_queue(
+    def for_queue[T](
         self,
         keys: QueueKeys,
         args: Sequence[Arg],
@@ -173,7 +172,7 @@ class Transition(Struct, frozen=True, kw_only=True):
         found = [given.get(name) or getattr(keys, _KEY_ATTRIBUTES.get(name, name)) for name in self.keys]
         return Call(self, tuple(found), args, decoder, keys.queue if subject is None else subject)
 
-    def for_job(
+    def for_job[T](
         self, keys: QueueKeys, job_id: JobId, args: Sequence[Arg], decoder: Callable[[Reply], T], /, **given: bytes
     ) -> "Call[T]":
         """Like `for_queue`, for a call about one job. The key named `job` is the hash that stores the job."""

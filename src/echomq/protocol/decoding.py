@@ -7,7 +7,7 @@ reply.
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from echomq.protocol.call import ErrorReply, MalformedReplyError, Reply
 from echomq.protocol.ids import JobId
@@ -39,9 +39,7 @@ __all__ = [
 ]
 
 
-T = TypeVar("T")
-
-StatusTable = Mapping[int | bytes | str, Callable[[JobId], T]]
+type StatusTable[T] = Mapping[int | bytes | str, Callable[[JobId], T]]
 """Verdicts by status: an integer reply, the word in a reply such as `[b"gone"]`, or the code of an error reply."""
 
 UPDATE_VERDICTS: Final[StatusTable[Updated | Gone | Stale]] = {1: Updated, -1: Gone, "EMQSTALE": Stale}
@@ -77,7 +75,7 @@ def decode_job_id(reply: Reply) -> JobId:
     return JobId.from_server(decode_bytes(reply))
 
 
-def decode_list(decode_item: Callable[[Reply], T], reply: Reply) -> list[T]:
+def decode_list[T](decode_item: Callable[[Reply], T], reply: Reply) -> list[T]:
     """Decode each item of a list."""
     if not isinstance(reply, list):
         raise MalformedReplyError
@@ -130,19 +128,21 @@ def decode_priority(field: bytes | None) -> int:
     return 0 if field is None else _PRIORITIES.get(field, 0)
 
 
-def decode_per_job(decode_entry: Callable[[JobId, Reply], T], job_ids: Sequence[JobId], reply: Reply) -> tuple[T, ...]:
+def decode_per_job[T](
+    decode_entry: Callable[[JobId, Reply], T], job_ids: Sequence[JobId], reply: Reply
+) -> tuple[T, ...]:
     """Decode one entry per job. The server may truncate a large reply, but returns at least one entry."""
     if not isinstance(reply, list) or not 1 <= len(reply) <= len(job_ids):
         raise MalformedReplyError
     return tuple([decode_entry(job_id, entry) for job_id, entry in zip(job_ids, reply, strict=False)])
 
 
-def status_decoder(job_id: JobId, verdicts: StatusTable[T]) -> Callable[[Reply], T]:
+def status_decoder[T](job_id: JobId, verdicts: StatusTable[T]) -> Callable[[Reply], T]:
     """Return the decoder for a transition that replies with nothing but a status."""
     return partial(_decode_status, job_id, verdicts)
 
 
-def _decode_status(job_id: JobId, verdicts: StatusTable[T], reply: Reply) -> T:
+def _decode_status[T](job_id: JobId, verdicts: StatusTable[T], reply: Reply) -> T:
     match reply:
         case int(status) | [bytes(status)] | ErrorReply(code=status) if status in verdicts:
             return verdicts[status](job_id)
@@ -150,7 +150,7 @@ def _decode_status(job_id: JobId, verdicts: StatusTable[T], reply: Reply) -> T:
             raise MalformedReplyError
 
 
-def fixed_decoder(*cases: tuple[Reply, T]) -> Callable[[Reply], T]:
+def fixed_decoder[T](*cases: tuple[Reply, T]) -> Callable[[Reply], T]:
     """Return the decoder for a transition whose replies are known in advance, given as `(reply, verdict)`."""
 
     def decode(reply: Reply) -> T:

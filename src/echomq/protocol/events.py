@@ -93,11 +93,11 @@ def decode_event(queue: str, message: bytes) -> QueueEvent | None:
     """Decode a message, or return None if it has no name or no valid job id. Never raises."""
     try:
         fields = _decode(message)
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         fields = _decode_leniently(message)
     try:
         return QueueEvent(fields.pop("event"), queue, JobId.parse(fields.pop("job")), fields)
-    except (KeyError, InvalidIdError):
+    except KeyError, InvalidIdError:
         return None
 
 
@@ -105,7 +105,7 @@ def _decode_leniently(message: bytes) -> dict[str, str]:
     """Accept what other implementations send: unescaped control characters, invalid UTF-8 and numbers."""
     try:
         parsed = json.loads(message.decode("utf-8", "replace"), strict=False, parse_int=str, parse_float=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     if not isinstance(parsed, dict):
         return {}

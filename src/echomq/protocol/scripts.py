@@ -224,5 +224,5 @@ def _read(path: str) -> str:
     # Avoid importlib.resources: it takes import locks, which can deadlock in a child forked from a threaded process.
     try:
         return _index()[path].read_text(encoding="utf-8")
-    except (KeyError, FileNotFoundError):
+    except KeyError, FileNotFoundError:
         raise LookupError(f"Lua file {path} is missing. Reinstall echomq.") from None

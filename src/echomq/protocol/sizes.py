@@ -5,12 +5,10 @@ the number of arguments.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from echomq._utils.errors import not_bytes_error
 from echomq.errors import EchoMQError, PayloadTooLargeError, QueueFullError
-
-Item = TypeVar("Item")
 
 MAX_PAYLOAD_BYTES: Final = 1024 * 1024
 """The default size limit of a payload, result or log line."""
@@ -54,7 +52,7 @@ def max_batch_size(args_per_item: int) -> int:
     return min(MAX_BATCH_SIZE, MAX_BATCH_ARGS // args_per_item)
 
 
-def split_batches(
+def split_batches[Item](
     items: Sequence[Item], size_of: Callable[[Item], int], *, args_per_item: int = 1
 ) -> Iterator[Sequence[Item]]:
     """Split items into consecutive batches of at most 1000 items, 4 MiB and `MAX_BATCH_ARGS` arguments."""
@@ -75,7 +73,7 @@ def select_batch_error(results: Sequence[object]) -> EchoMQError | None:
     return next((error for error in errors if error.is_outcome_unknown), errors[0]) if errors else None
 
 
-def verdicts_or_raise(results: Sequence[Item | EchoMQError]) -> list[Item]:
+def verdicts_or_raise[Item](results: Sequence[Item | EchoMQError]) -> list[Item]:
     """Return the verdicts of a pipeline, or raise its first error."""
     for result in results:
         if isinstance(result, EchoMQError):
@@ -83,7 +81,7 @@ def verdicts_or_raise(results: Sequence[Item | EchoMQError]) -> list[Item]:
     return cast("list[Item]", results)
 
 
-def _count_fitting(items: Sequence[Item], size_of: Callable[[Item], int]) -> int:
+def _count_fitting[Item](items: Sequence[Item], size_of: Callable[[Item], int]) -> int:
     """Return how many leading items of an oversized batch fit the byte limit (at least one)."""
     size_bytes = 0
     for count, item in enumerate(items):

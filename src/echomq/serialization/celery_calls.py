@@ -109,7 +109,7 @@ def summarize_celery_call(payload: bytes) -> bytes | None:
         codec = msgspec.json if encoding == "json" else msgspec.msgpack
         call: _Call = codec.decode(envelope.arguments(encoding), type=_Call)
         message = msgspec.json.decode(call.message, type=_Message)
-    except (DecodeError, msgspec.MsgspecError, RecursionError, UnicodeError):
+    except DecodeError, msgspec.MsgspecError, RecursionError, UnicodeError:
         return None
     if not message.record_arguments:
         call.args = call.kwargs = "<not recorded>"

@@ -167,7 +167,7 @@ def return_hint(function: Callable[..., object]) -> ResultOf:
             with suppress(UnresolvedHintError):
                 return _cached_return_hint(plain)
         return ResultOf(resolve_hints(function, ["return"], {}).get("return", Any))
-    except (UnresolvedHintError, UnsupportedHintError):
+    except UnresolvedHintError, UnsupportedHintError:
         return ResultOf(Any)
 
 
@@ -192,7 +192,7 @@ def codec_for(hint: Any, types: TypeRegistry) -> ValueCodec:
         check_hint("the value", hint, types)
     except UnregisteredTypeError:
         raise
-    except (UnresolvedHintError, UnsupportedHintError):
+    except UnresolvedHintError, UnsupportedHintError:
         hint = Any
     return StepCodec(hint, types) if is_result else _SignalCodec(hint, "json", types, dicts_as_records=True)
 
@@ -240,7 +240,7 @@ def signal_from_json(text: str) -> bytes:
     """Serialize the value that an operator has typed, as `encode_signal` would. Raises `InvalidOptionError`."""
     try:
         return _mark_untyped(escape_marker(msgspec.json.encode(msgspec.json.decode(text.strip() or "null"))))
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         # The text is not repeated, because it may hold a secret.
         raise InvalidOptionError("the signal's value", "…", """JSON, such as {"by": "ada"}, "text" or 5""") from None
 

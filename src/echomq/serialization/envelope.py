@@ -239,7 +239,7 @@ def decompress_payload(payload: bytes | None) -> bytes | None:
         if payload is None or envelope.compression != "zlib":
             return payload
         return replace_arguments(payload, envelope.arguments(encoding), encoding)
-    except (DecodeError, msgspec.DecodeError, UnicodeError):  # `replace_arguments` also decodes unknown keys.
+    except DecodeError, msgspec.DecodeError, UnicodeError:  # `replace_arguments` also decodes unknown keys.
         return payload
 
 
@@ -285,7 +285,7 @@ def encrypt_payload(keyring: Keyring, payload: bytes, owner: bytes, *, is_repeat
     try:
         envelope, encoding = decode_envelope(payload)
         fields: dict[str, object] = {**split_map(encoding, payload)}
-    except (DecodeError, msgspec.DecodeError, UnicodeError):
+    except DecodeError, msgspec.DecodeError, UnicodeError:
         return keyring.encrypt(payload, b"payload", owner, is_repeatable=is_repeatable)
     if envelope.encrypted is not None:
         return payload
@@ -309,7 +309,7 @@ def decrypt_payload(keyring: Keyring, payload: bytes, owner: bytes) -> bytes:
     try:
         envelope, encoding = decode_envelope(payload)
         fields: dict[str, object] = {**split_map(encoding, payload)}
-    except (DecodeError, msgspec.DecodeError, UnicodeError):
+    except DecodeError, msgspec.DecodeError, UnicodeError:
         # This is not an envelope, so only decrypt it if it is one ciphertext as a whole. Decrypting a part could turn a
         # forged payload into a valid envelope, with the plain data in a field that stays readable.
         return keyring.decrypt(payload, b"payload", owner) if is_encrypted(payload) else payload
@@ -344,7 +344,7 @@ def transfer_payload(keyring: Keyring, payload: bytes, owner: bytes, new_owner: 
     try:
         envelope, encoding = decode_envelope(payload)
         fields = split_map(encoding, payload)
-    except (DecodeError, msgspec.DecodeError, UnicodeError):
+    except DecodeError, msgspec.DecodeError, UnicodeError:
         return payload
     if (old := envelope.encrypted) is None:
         return payload
@@ -400,7 +400,7 @@ def mark_untyped(payload: bytes) -> bytes:
     try:
         envelope, encoding = decode_envelope(payload)
         fields = split_map(encoding, payload)
-    except (DecodeError, msgspec.DecodeError, UnicodeError):
+    except DecodeError, msgspec.DecodeError, UnicodeError:
         return payload
     if "untyped" in fields or envelope.encrypted is not None:
         return payload
@@ -418,7 +418,7 @@ def add_tick(payload: bytes, at_ms: int, zone: str) -> bytes:
     try:
         encoding = decode_envelope(payload)[1]
         return encode(encoding, {**split_map(encoding, payload), "tick": (at_ms, zone)})
-    except (DecodeError, msgspec.DecodeError, UnicodeError):
+    except DecodeError, msgspec.DecodeError, UnicodeError:
         return payload
 
 

@@ -146,7 +146,7 @@ def _may_have_large_map(encoded: bytes | Raw) -> bool:
 def _has_string_keys(encoded: bytes | Raw) -> bool:
     try:
         split_map("msgpack", encoded)
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         return False
     return True
 

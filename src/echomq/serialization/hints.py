@@ -170,7 +170,7 @@ def returns_none(function: Callable[..., object]) -> bool:
     """Return whether the function is annotated `-> None`. False if the annotation is missing or unresolved."""
     try:
         return resolve_hints(function, ["return"]).get("return") is types.NoneType
-    except (UnresolvedHintError, UnsupportedHintError):
+    except UnresolvedHintError, UnsupportedHintError:
         return False
 
 

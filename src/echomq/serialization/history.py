@@ -12,7 +12,7 @@ import re
 import zlib
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -27,8 +27,6 @@ from echomq.serialization.envelope import (
     decrypt_payload,
 )
 from echomq.serialization.results import decode_stored_result
-
-T = TypeVar("T")
 
 MAX_SHOWN_STEPS: Final = 100
 """How many of a job's latest steps and signals are listed, and kept in the history."""
@@ -111,7 +109,7 @@ def decode_completions(batch: HistoryBatch) -> Iterator[tuple[JobId, CompletedJo
     """Yield the jobs of a batch, newest first. A batch in an unknown format is empty."""
     try:
         worker, origin_s, jobs = _decode_batch(batch.records)
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return
     # If two attempts of a job share a batch, the server can only have accepted the later attempt. Sorting by fencing
     # token (`job[1]`) makes that attempt the one that is kept for the job's id (`job[0]`).
@@ -177,7 +175,7 @@ def hide_in_record(record: Record, secrets: SecretValues) -> Record:
         try:
             if (hidden := secrets.hide(decoded := decode_stored_result(value))) != decoded:
                 value = msgspec.json.encode(hidden, enc_hook=str)
-        except (DecodeError, TypeError, ValueError, OverflowError):  # Some kinds of record hold plain text.
+        except DecodeError, TypeError, ValueError, OverflowError:  # Some kinds of record hold plain text.
             value = value if secrets.hide(text := value.decode(errors="replace")) == text else REDACTED.encode()
     return msgspec.structs.replace(
         record, name=secrets.hide(record.name), place=secrets.hide(record.place), value=value
@@ -236,7 +234,7 @@ def decode_failures(failures: bytes | None) -> list[StoredAttempt]:
     return _decode_compressed(failures, _decode_attempts)
 
 
-def _decode_compressed(encoded: bytes | None, decode: Callable[[bytes], list[T]]) -> list[T]:
+def _decode_compressed[T](encoded: bytes | None, decode: Callable[[bytes], list[T]]) -> list[T]:
     if encoded:
         with suppress(zlib.error, msgspec.DecodeError, ValueError):
             return decode(zlib.decompressobj().decompress(encoded, _MAX_UNCOMPRESSED_BYTES))

@@ -178,7 +178,7 @@ def _read_children(stored: Any, part: info.Type, read: Callable[[object, info.Ty
     if isinstance(part, info.CollectionType):
         return [item if type(item) in SCALAR_TYPES else read(item, part.item_type) for item in stored]
     if isinstance(part, info.TupleType):
-        return list(map(read, stored, part.item_types))
+        return list(map(read, stored, part.item_types, strict=False))
     if not hasattr(part, "fields"):
         return stored
     children = dict(stored) if isinstance(stored, dict) else list(stored)

@@ -135,7 +135,7 @@ class ResultCodec:
         """Encode a scalar of exactly the annotated type without validation, or return None if it needs more care."""
         try:
             encoded = self._encode(value)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return None
         return None if encoded == b"null" and value is not None else encoded  # JSON turns NaN into null.
 
@@ -200,7 +200,7 @@ def result_as_argument(task: str | None, encoded: bytes, encoding: Encoding) -> 
 def _read_error(encoded: bytes) -> str:
     try:
         return f"{msgspec.json.decode(encoded)['value']!s:.1000}"
-    except (ValueError, KeyError, RecursionError, msgspec.DecodeError):
+    except ValueError, KeyError, RecursionError, msgspec.DecodeError:
         return "returned a value that cannot be encoded"
 
 

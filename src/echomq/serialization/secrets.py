@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 from inspect import Parameter
 from itertools import islice
-from typing import Annotated, Any, Final, TypeAlias, TypeVar
+from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 
@@ -49,7 +49,7 @@ class _SecretMarker:
     pass
 
 
-Secret: TypeAlias = Annotated[T, _SecretMarker]
+Secret = Annotated[T, _SecretMarker]
 """Declares that an argument of a task must not be shown. Type checkers and the task see `Secret[str]` as `str`.
 
 An argument is hidden as a whole if `Secret` occurs anywhere in its type, including the fields of a class.

@@ -26,7 +26,7 @@ from functools import cache, partial
 from itertools import islice
 from pathlib import PurePath
 from types import UnionType
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import UNSET
@@ -66,8 +66,6 @@ from echomq.serialization.post_init import (
 )
 from echomq.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
 from echomq.serialization.tags import UNCHECKED_TAG, TypeRegistry, find_tag, tagged
-
-T = TypeVar("T")
 
 Warn = Callable[[str, str], None]
 """Reports a type mismatch, given the name of the parameter, or "return", and the problem."""
@@ -420,7 +418,7 @@ class LenientCodec(ValueCodec):
         except InvalidValueError as error:
             return self._fall_back(error, lambda: self._untyped.decode(encoded))
 
-    def _fall_back(self, mismatch: InvalidValueError, convert: Callable[[], T]) -> T:
+    def _fall_back[T](self, mismatch: InvalidValueError, convert: Callable[[], T]) -> T:
         try:
             converted = convert()
         except InvalidValueError:

@@ -141,7 +141,7 @@ def parse_shutdown_timeout(text: str) -> float | None:
         return None
     try:
         return to_ms("--shutdown-timeout", float(text)) / 1000
-    except (ValueError, InvalidOptionError):
+    except ValueError, InvalidOptionError:
         expected = "a number of seconds, or `none` to wait until the jobs finish"
         raise InvalidOptionError("--shutdown-timeout", text, expected) from None
 

@@ -20,7 +20,7 @@ import socket
 import struct
 import threading
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -122,8 +122,8 @@ class CredentialsUpdate(msgspec.Struct, frozen=True, tag=True):
     credentials: Credentials
 
 
-SupervisorMessage: TypeAlias = HealthRequest | Handover | ShutdownRequest
-WorkerMessage: TypeAlias = (
+SupervisorMessage = HealthRequest | Handover | ShutdownRequest
+WorkerMessage = (
     WorkerReady | CredentialsUpdate | DesiredState | HealthReport | MetricsReport | ExitReport | WorkerFailed
 )
 

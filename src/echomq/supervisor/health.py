@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from http import HTTPStatus
-from typing import TypeAlias
 
 import msgspec
 
@@ -27,7 +26,7 @@ class HealthReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     counts: dict[str, int] = {}
 
 
-ReportSource: TypeAlias = Callable[[], Awaitable[Sequence[HealthReport]]]
+type ReportSource = Callable[[], Awaitable[Sequence[HealthReport]]]
 """Returns one report per process, and at least one."""
 
 

@@ -43,10 +43,10 @@ async def serve_http(
             answering.add(writer)
             writer.write(await respond(request))
             await asyncio.wait_for(writer.drain(), _CLIENT_TIMEOUT_S)
-        except (OSError, EOFError, TimeoutError, asyncio.LimitOverrunError):
+        except OSError, EOFError, TimeoutError, asyncio.LimitOverrunError:
             pass  # The client disconnected, was too slow or sent too much.
         except asyncio.CancelledError:
-            pass  # The process is exiting. Python 3.11 would log a cancelled handler as an error.
+            pass  # The process is exiting, which asyncio should not log as an error.
         finally:
             connections.pop(writer, None)
             answering.discard(writer)

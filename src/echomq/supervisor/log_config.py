@@ -100,7 +100,7 @@ class JsonLogFormatter(MsgspecFormatter):
         """Serialize the fields, falling back to strings rather than losing the record."""
         try:
             return escape_json(super().jsonify_log_record(log_data))
-        except (ValueError, TypeError, OverflowError, RecursionError, msgspec.EncodeError):
+        except ValueError, TypeError, OverflowError, RecursionError, msgspec.EncodeError:
             # For example, file names can contain surrogates, which are not valid UTF-8.
             return escape_json(
                 super().jsonify_log_record(

@@ -3,13 +3,13 @@
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from http import HTTPStatus
-from typing import Final, TypeAlias
+from typing import Final
 
 from echomq.supervisor.http import encode_response, parse_request, serve_http
 from echomq.supervisor.log_config import LOG
 from echomq.supervisor.metrics_report import MetricsReport
 
-MetricsRenderer: TypeAlias = Callable[[MetricsReport], bytes]
+type MetricsRenderer = Callable[[MetricsReport], bytes]
 """Formats a report in the Prometheus text format. It is called in a thread."""
 
 _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"

@@ -611,7 +611,7 @@ class Supervisor:
                     continue
                 LOG.info("%s changed; reloading", min(path for _, path in changes))
                 self._shut_down_processes(ShutdownPhase.GRACEFUL)
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             LOG.exception("Shutting down: cannot watch for code changes. Try WATCHFILES_FORCE_POLLING=1.")
             self._exit_code = WorkerExitCode.FAILED
             self._stop("file watcher failed")
@@ -677,8 +677,6 @@ class Supervisor:
         """Handle SIGCHLD. As PID 1, the supervisor also inherits orphaned processes and must reap them."""
         for child in self._children:
             child.poll()
-        if not hasattr(os, "waitid"):
-            return
         child_pids = {child.pid for child in self._children}
         for _ in range(_MAX_REAPED_PER_SIGNAL):
             try:

@@ -51,8 +51,7 @@ _MAX_SETUP_MS: Final = 60_000
 # How many moves back in time are remembered, in order to recognize a later return to the original time.
 _MAX_BACKDATINGS: Final = 16
 
-# A precise clock that returns the same time this often in a row is frozen. This check is skipped for a coarse clock,
-# such as that of Python 3.12 on Windows, which has a step of 16 ms.
+# A precise clock that returns the same time this often in a row is frozen. This check is skipped for a coarse clock.
 _FROZEN_AFTER_READINGS: Final = 200
 _IS_WALL_CLOCK_PRECISE: Final = time.get_clock_info("time").resolution <= 1e-6
 

@@ -22,7 +22,7 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from enum import StrEnum
 from types import TracebackType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.errors import DrainLimitError
@@ -66,9 +66,6 @@ from echomq.testing.links import ServerLink
 from echomq.testing.queues import QueueWorker
 from echomq.testing.setup import DrainSetup
 
-A = TypeVar("A")
-R = TypeVar("R")
-
 # Use the longest possible lease, because leases are not renewed and a task may advance the clock by any amount.
 _LEASE_MS: Final = MAX_LEASE_MS
 _POLL_INTERVAL_S: Final = 0.01  # A running task may enqueue a job and wait for it.
@@ -84,7 +81,9 @@ class InlinePool(ThreadPool):
     def __init__(self) -> None:
         super().__init__(0, "inline")
 
-    def submit(self, function: Callable[[A], R], argument: A, on_done: Callable[[A, R | BaseException], None]) -> None:
+    def submit[A, R](
+        self, function: Callable[[A], R], argument: A, on_done: Callable[[A, R | BaseException], None]
+    ) -> None:
         """Call the function immediately, and `on_done` in the next event loop iteration."""
         loop = asyncio.get_running_loop()
         try:
@@ -100,7 +99,7 @@ def hide_event_loop() -> Iterator[asyncio.AbstractEventLoop | None]:
     loop: asyncio.AbstractEventLoop | None = _get_running_loop()
     task = None if loop is None else asyncio.current_task()
     if task is not None:
-        _leave_task(task.get_loop(), task)  # Python 3.14 tracks the current task per thread instead of per loop.
+        _leave_task(task.get_loop(), task)  # Python tracks the current task per thread instead of per loop.
     _set_running_loop(None)
     try:
         yield loop

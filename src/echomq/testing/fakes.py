@@ -10,7 +10,7 @@ import threading
 from collections import deque
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.connector.address import Address
@@ -28,8 +28,6 @@ from echomq.errors import EchoMQError, UsageError
 from echomq.protocol.call import Call, Reply
 from echomq.testing.server.lua import LOCK
 from echomq.testing.server.memory import MemoryServer
-
-A = TypeVar("A")
 
 _ADDRESS: Final = Address(host="memory")
 
@@ -113,13 +111,13 @@ class MemoryAsyncConnector(AsyncConnector):
         super().__init__(ConnectionOptions())
         self._server = server
 
-    async def run(self, call: Call[A], *, reply_timeout_ms: int | None = None) -> A:
+    async def run[A](self, call: Call[A], *, reply_timeout_ms: int | None = None) -> A:
         """Execute a call and return its verdict."""
         del reply_timeout_ms
         await asyncio.sleep(0)  # Yield to the event loop, as a network round trip would.
         return call.decode(self._server.reply(call))
 
-    async def run_all(self, calls: Sequence[Call[A]]) -> list[A | EchoMQError]:
+    async def run_all[A](self, calls: Sequence[Call[A]]) -> list[A | EchoMQError]:
         """Execute calls in order and return a verdict or an error for each."""
         await asyncio.sleep(0)
         return [decode_or_error(call, self._server.reply(call)) for call in calls]
@@ -169,12 +167,12 @@ class MemorySyncConnector(SyncConnector):
         super().__init__(ConnectionOptions())
         self._server = server
 
-    def run(self, call: Call[A], *, reply_timeout_ms: int | None = None) -> A:
+    def run[A](self, call: Call[A], *, reply_timeout_ms: int | None = None) -> A:
         """Execute a call and return its verdict."""
         del reply_timeout_ms
         return call.decode(self._server.reply(call))
 
-    def run_all(self, calls: Sequence[Call[A]], *, reply_timeout_ms: int | None = None) -> list[A | EchoMQError]:
+    def run_all[A](self, calls: Sequence[Call[A]], *, reply_timeout_ms: int | None = None) -> list[A | EchoMQError]:
         """Execute calls in order and return a verdict or an error for each."""
         del reply_timeout_ms
         return [decode_or_error(call, self._server.reply(call)) for call in calls]

@@ -7,7 +7,7 @@ longer with each task and schedule, so a drain only repeats the parts that the t
 import contextlib
 from collections.abc import Callable, Sequence
 from operator import is_
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from echomq._utils.clock import Clock
 from echomq.app import EchoMQ, state_of
@@ -20,10 +20,8 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.retention.calls import retention_policy
 from echomq.testing.lifespans import KeptLifespans
 
-T = TypeVar("T")
 
-
-class _LastResult(Generic[T]):
+class _LastResult[T]:
     """Caches one result. Inputs are compared by identity, because `==` could equate two different resources."""
 
     def __init__(self) -> None:
@@ -31,7 +29,7 @@ class _LastResult(Generic[T]):
 
     def get(self, inputs: Sequence[object], compute: Callable[[], T]) -> T:
         last = self._last
-        if last is None or len(inputs) != len(last[0]) or not all(map(is_, inputs, last[0])):
+        if last is None or len(inputs) != len(last[0]) or not all(map(is_, inputs, last[0], strict=False)):
             last = self._last = inputs, compute()
         return last[1]
 

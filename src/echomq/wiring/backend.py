@@ -15,13 +15,13 @@ import asyncio
 import math
 from collections.abc import AsyncGenerator, Generator
 from contextlib import aclosing, suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from echomq._utils.blocking import blocking_client
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import limit_wait
-from echomq._utils.lazy import cached_attribute, import_before_fork
+from echomq._utils.lazy import import_before_fork
 from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.results import diagnostics
 from echomq.engine.session.results.common import MAX_POLL_INTERVAL_S, TerminalState
@@ -222,7 +222,7 @@ class ClientBackend:
         outcome = decrypt_verdict(self.sessions.keyring, state or await self._afinal_check(handle))
         return await self.aio.read_outcome(handle, outcome)
 
-    @cached_attribute
+    @cached_property
     def lookup(self) -> "LookupBackend":
         """The backend of the handles that know only an id. Imported on first use, because few workers need it."""
         from echomq.features.lookup import backend, finder_aio, finder_sync, requests_aio, requests_sync  # noqa: PLC0415
@@ -237,7 +237,7 @@ class ClientBackend:
             registry,
         )
 
-    def events(self, handle: JobHandle[Any], keepalive_ms: int | None) -> Generator[JobEvent, None, None]:
+    def events(self, handle: JobHandle[Any], keepalive_ms: int | None) -> Generator[JobEvent]:
         """Stream the job's events until it finishes."""
         while status := self.sync.unsent_status(handle):
             yield JobChanged(status)
@@ -248,7 +248,7 @@ class ClientBackend:
             self.sessions, lambda _: self.sync.possible_keys(handle), handle, self.sync.read_phase, keepalive_ms
         )
 
-    async def aevents(self, handle: JobHandle[Any], keepalive_ms: int | None) -> AsyncGenerator[JobEvent, None]:
+    async def aevents(self, handle: JobHandle[Any], keepalive_ms: int | None) -> AsyncGenerator[JobEvent]:
         """Asynchronous version of `events`."""
         while status := self.sync.unsent_status(handle):
             yield JobChanged(status)
@@ -263,13 +263,13 @@ class ClientBackend:
 
     def output(
         self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str, keepalive_ms: int | None
-    ) -> Generator[Chunk, None, None]:
+    ) -> Generator[Chunk]:
         """Follow the output of a job, or of a workflow's last node, until it has ended."""
         return follow_output(self.sessions, self.sync.output_reader(handle, cursor), keepalive_ms)
 
     def aoutput(
         self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str, keepalive_ms: int | None
-    ) -> AsyncGenerator[Chunk, None]:
+    ) -> AsyncGenerator[Chunk]:
         """Asynchronous version of `output`."""
         return afollow_output(self.sessions, self.aio.output_reader(handle, cursor), keepalive_ms)
 

@@ -131,13 +131,13 @@ class Application:
             with ExitStack() as stack:
                 yield self._behave(ctx, job, attempt, stack)
             outcome = "returned"
-        except (asyncio.CancelledError, InterruptedError, ProgramDiedError):
+        except asyncio.CancelledError, InterruptedError, ProgramDiedError:
             outcome = "interrupted"
             raise
         except Fail:
             outcome = "failed"
             raise
-        except (Exception, JobTimeoutError):
+        except Exception, JobTimeoutError:
             outcome = "raised"
             raise
         finally:

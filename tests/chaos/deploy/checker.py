@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations, pairwise
 from math import inf
-from typing import TypeVar
 
 from tests.chaos.deploy.events import (
     LIMITED_QUEUE,
@@ -41,7 +40,6 @@ from tests.chaos.deploy.events import (
 # The server limits claims. A start follows a little later, and each change of the limit can allow one more.
 _EXTRA_STARTS = 3
 _START_DELAY_S = 0.5
-_E = TypeVar("_E")
 _Violations = Iterator[tuple[str, str]]
 
 
@@ -128,7 +126,7 @@ def find_missing_ticks(events: Sequence[Event]) -> list[int]:
     return sorted(set(range(min(ticks), max(ticks), TICK_MS)) - ticks) if ticks else []
 
 
-def _select(events: Sequence[Event], kind: type[_E]) -> list[_E]:
+def _select[E](events: Sequence[Event], kind: type[E]) -> list[E]:
     return [event for event in events if isinstance(event, kind)]
 
 

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
 from threading import Barrier, Thread
-from typing import Any, TypeVar
+from typing import Any
 
 from echomq import JobHandle
 from echomq.protocol import Cancelled
@@ -15,7 +15,6 @@ from tests.chaos.network.checker import FIRST_CALLS, Enqueued
 from tests.chaos.network.observer import ELSEWHERE, MAX_RUN_S, UNSERVED, WORK
 from tests.support.subprocesses import wait_until
 
-_T = TypeVar("_T")
 _STYLES = ("sync", "async")
 _LOOP = asyncio.new_event_loop()
 
@@ -52,8 +51,8 @@ class Client(Application):
         # If the fault drops the reply to a claim, that one job waits for its lease to expire. Go on with the next job.
         self.wait(self._call(partial(self.echo.enqueue, 1), partial(self.echo.aenqueue, 1)), timeout_s=10)
 
-    def _call(self, sync: Callable[[], _T], aio: Callable[[], Awaitable[_T]]) -> _T:
-        async def call() -> _T:
+    def _call[T](self, sync: Callable[[], T], aio: Callable[[], Awaitable[T]]) -> T:
+        async def call() -> T:
             return await aio()
 
         return sync() if self._style == "sync" else asyncio.run_coroutine_threadsafe(call(), _LOOP).result()

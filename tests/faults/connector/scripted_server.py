@@ -167,7 +167,7 @@ class ScriptedServer:
         with connection:
             try:
                 script(ScriptedConnection(connection))
-            except (EOFError, ConnectionError):
+            except EOFError, ConnectionError:
                 pass  # The client disconnected. Tests assert on that from the client side.
             except BaseException as error:
                 self.failures.append(error)

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from echomq.connector.address import Address
 from echomq.connector.aio.connector import AsyncConnector
@@ -17,17 +17,15 @@ from echomq.errors import EchoMQError
 from echomq.protocol.call import Call, Reply
 from tests.support.topologies import Node, wait_until
 
-T = TypeVar("T")
-
 OPTIONS: dict[str, Any] = {"reconnect_delay": 0.001, "max_reconnect_delay": 0.02}
 
 
 class Connector(Protocol):
     """The interface shared by both adapters."""
 
-    async def run(self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T: ...
+    async def run[T](self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T: ...
 
-    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]: ...
+    async def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]: ...
 
     async def command(
         self,
@@ -100,10 +98,10 @@ class SyncAdapter:
     def __init__(self, options: ConnectionOptions) -> None:
         self._connector = SyncConnector(options)
 
-    async def run(self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T:
+    async def run[T](self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T:
         return await asyncio.to_thread(self._connector.run, call, reply_timeout_ms=reply_timeout_ms)
 
-    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    async def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         return await asyncio.to_thread(self._connector.run_all, calls)
 
     async def command(

@@ -5,7 +5,7 @@ These runners are faster than those of the contract tests because they do not co
 
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from echomq.protocol import Claimed, Completed, Completion, NewJob, Scheduled, Taken
 from echomq.protocol.ack.calls import complete_many, retry
@@ -24,8 +24,6 @@ from tests.support.state import HOUR, make_job_id
 
 __all__ = ["CallRunner", "LuaRunner", "MemoryRunner", "ModuleRunner", "TenantQueue", "batched"]
 
-Verdict = TypeVar("Verdict")
-Item = TypeVar("Item")
 
 UNLIMITED_ATTEMPTS = 10**9
 
@@ -33,7 +31,7 @@ UNLIMITED_ATTEMPTS = 10**9
 class CallRunner(Protocol):
     """Runs protocol calls against one implementation."""
 
-    def run(self, call: Call[Verdict]) -> Verdict:
+    def run[Verdict](self, call: Call[Verdict]) -> Verdict:
         """Run the call and return its verdict."""
         ...
 
@@ -44,7 +42,7 @@ class LuaRunner:
     def __init__(self, unix_path: str) -> None:
         self.connection = RawConnection(unix_path)
 
-    def run(self, call: Call[Verdict]) -> Verdict:
+    def run[Verdict](self, call: Call[Verdict]) -> Verdict:
         script = load_script(call.transition)
         arguments = (len(call.keys), *call.keys, *call.args)
         reply = self.connection.execute(b"EVALSHA", script.sha1, *arguments)
@@ -60,7 +58,7 @@ class ModuleRunner(LuaRunner):
         super().__init__(unix_path)
         self.commands = native_commands(self.connection)
 
-    def run(self, call: Call[Verdict]) -> Verdict:
+    def run[Verdict](self, call: Call[Verdict]) -> Verdict:
         if not runs_natively(self.commands, call):
             return super().run(call)
         reply = self.connection.execute(f"EMQ.{call.transition.name.upper()}", *call.keys, *call.args)
@@ -73,7 +71,7 @@ class MemoryRunner:
     def __init__(self) -> None:
         self._database = MemoryDatabase()
 
-    def run(self, call: Call[Verdict]) -> Verdict:
+    def run[Verdict](self, call: Call[Verdict]) -> Verdict:
         self._database.advance(1)
         return self._database.run(call)
 
@@ -89,7 +87,7 @@ class TenantQueue:
         self.completed = 0
         self._numbers = itertools.count(1)
 
-    def run(self, call: Call[Verdict]) -> Verdict:
+    def run[Verdict](self, call: Call[Verdict]) -> Verdict:
         return self.runner.run(call)
 
     def enqueue(self, lane: str | None, count: int) -> list[JobId]:
@@ -127,5 +125,5 @@ class TenantQueue:
         return len(self.run(reap(self.keys, limit=MAX_BATCH_SIZE, max_attempts=UNLIMITED_ATTEMPTS)).recovered)
 
 
-def batched(items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
+def batched[Item](items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
     return (items[start : start + size] for start in range(0, len(items), size))

@@ -6,7 +6,7 @@ from typing import Any
 from unittest import mock
 
 import sentry_sdk
-from opentelemetry.sdk._logs import LoggingHandler
+from opentelemetry.instrumentation.logging.handler import LoggingHandler
 from opentelemetry.sdk.trace import Span
 
 from echomq import BatchItem, EchoMQ, Fail

@@ -163,7 +163,6 @@ async def test_broken_agents_change_neither_outcomes_nor_the_console(tmp_path: P
             app="tests.integration.observability.broken_app:app",
             wrapper=(INSTRUMENT,),
             PYTHONPATH=os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")])),
-            OTEL_PYTHON_LOGGING_AUTO_INSTRUMENTATION_ENABLED="true",
             OTEL_PYTHON_DISABLED_INSTRUMENTATIONS="celery,fastapi",  # They are slow to import.
             APP_LOG_FORMAT=log_format,
         ) as worker:

@@ -217,7 +217,10 @@ def usage_matches_the_runs(facts: Facts) -> Iterator[str]:
             for claim in facts.stays:
                 if claim.state == "active" and (claim.queue, claim.lane) == place:
                     certain, possible = _usage_of(facts, claim, is_healthy=claim.process not in faulty)
-                    minimum, maximum = [*map(add, minimum, certain)], [*map(add, maximum, possible)]
+                    minimum, maximum = (
+                        [*map(add, minimum, certain, strict=False)],
+                        [*map(add, maximum, possible, strict=False)],
+                    )
             if facts.may_have_dropped_records(usage.start):
                 minimum = [0.0] * 3
             reported = usage.lanes.get(place, (0, 0, 0))

@@ -98,7 +98,7 @@ class Thread(greenlet):  # type: ignore[misc]
             raise GreenletExit
         if timeout is not None:
             kernel.call_at(kernel.now + timeout + _TIMER_LATENESS, self._resume, self._turn)
-        # Python keeps the loop for each real thread, and since 3.14 the task as well.
+        # Python keeps the loop and the task for each real thread.
         loop = asyncio._get_running_loop()
         task = asyncio.current_task() if loop else None
         if task:

@@ -2,14 +2,12 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, ParamSpec, TypeVar, assert_type
+from typing import Any, Literal, NamedTuple, assert_type
 
 from echomq import BatchItem, Context, Depends, EchoMQ, JobHandle, Task
 from echomq.errors import PartialEnqueueError
 from echomq.workflows import Node, chain, group
 
-P = ParamSpec("P")
-R = TypeVar("R")
 app = EchoMQ()
 
 
@@ -149,7 +147,7 @@ async def many(ids: list[int], labels: dict[int, str], rows: list[tuple[Any, ...
         score.enqueue_many(error.remaining)
 
 
-def generic(task: Task[P, R], rows: list[tuple[Any, ...]], *args: P.args, **kwargs: P.kwargs) -> Node[R]:
+def generic[**P, R](task: Task[P, R], rows: list[tuple[Any, ...]], *args: P.args, **kwargs: P.kwargs) -> Node[R]:
     task.enqueue_many(rows)
     task.enqueue_many([task.message(*args, **kwargs)])
     return task.node(*args, **kwargs)

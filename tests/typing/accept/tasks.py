@@ -130,7 +130,7 @@ async def use_handles(text: JobHandle[str], number: JobHandle[int]) -> None:
 
 async def stream(task: TaskDecorator) -> None:
     @task
-    async def counts(total: int) -> AsyncGenerator[float, None]:
+    async def counts(total: int) -> AsyncGenerator[float]:
         for at in range(total):
             yield at / total
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 from echomq import EchoMQ
 from echomq._utils.errors import NoPermissionError
@@ -36,8 +36,6 @@ from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.serialization.tags import TypeRegistry
 from tests.support.fakes import OfflineLease
 from tests.support.memory_body import MemoryBody
-
-T = TypeVar("T")
 
 UNKNOWN_ID = "JOB0NgWefAEJfs"
 SERVER_NAME = "valkey://here:6379/0"
@@ -134,7 +132,7 @@ class FakeApp:
             publishes_events=False,
         )
 
-    def run(self, call: Call[T]) -> T:
+    def run[T](self, call: Call[T]) -> T:
         self.round_trips.append(call.transition.name)
         verdict = self._execute(call)
         if call.transition.name in self.lose_replies_to:
@@ -145,7 +143,7 @@ class FakeApp:
         words = [part if isinstance(part, str) else part.decode() for part in parts]
         return self.database.eval("return redis.call(unpack(ARGV))", *words)
 
-    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         self.round_trips.append("pipeline")
         results: list[T | EchoMQError] = []
         for call in calls:
@@ -155,7 +153,7 @@ class FakeApp:
                 results.append(error)
         return results
 
-    def _execute(self, call: Call[T]) -> T:
+    def _execute[T](self, call: Call[T]) -> T:
         name = call.transition.name
         if name in self.denied:
             raise NoPermissionError("NOPERM", operation=name)

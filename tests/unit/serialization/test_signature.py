@@ -119,7 +119,7 @@ def test_generator_return_type_is_its_yield_type() -> None:
     async def iterator() -> AsyncIterator[float]:
         yield 1.0
 
-    async def generator() -> AsyncGenerator[int, None]:
+    async def generator() -> AsyncGenerator[int]:
         yield 1
 
     async def unannotated():  # type: ignore[no-untyped-def]

@@ -133,8 +133,8 @@ def test_task_that_waits_for_another_job_fails_its_drain(monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     ("annotation", "expected"),
     [
-        (Generator[Model, None, None], Model),
-        (AsyncGenerator[Model, None], Model),
+        (Generator[Model], Model),
+        (AsyncGenerator[Model], Model),
         (typing.ContextManager[Model], Model),
         (contextlib.AbstractAsyncContextManager[Model], Model),
         (Iterator[Model | None], Model),

@@ -1,4 +1,4 @@
-"""Stopping a job does not slow down other jobs, although Python 3.12 and later turn events on for all threads."""
+"""Stopping a job does not slow down other jobs, although Python turns events on for all threads."""
 
 import dis
 import queue
@@ -16,8 +16,6 @@ import pytest
 
 from echomq._utils import frame_tracer
 from echomq._utils.interrupts import Interrupt, interruptible
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 12), reason="Python 3.11 traces only the stopped thread")
 
 TURNS = 10_000
 WAIT_TIMEOUT_S = 30

@@ -111,7 +111,7 @@ def _open_relays(target: str) -> Iterator[list[Relay]]:
             raise CommandError(f"{target} has no transactional outbox", ExitCode.USAGE)
         try:
             yield relays
-        except (CommandError, EchoMQError):
+        except CommandError, EchoMQError:
             raise
         except Exception as error:  # Each database driver has its own exception classes.
             reason = redact(str(error)).partition("\n")[0]

@@ -247,7 +247,7 @@ def _build_payload(task: str | None, args: str | None, payload: str | None) -> b
         # The envelope is the JSON object from which a worker reads a task call. `by_name` says that the task's options
         # were not known here, and `scheduled` says that the payload belongs to a schedule.
         envelope = msgspec.json.encode({"task": task, "by_name": True, "args": arguments, "scheduled": True})
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         raise InvalidOptionError("--args", args, 'a JSON object such as {"user": 7}') from None
     try:
         # Decode the envelope as a worker would, which validates the task name.

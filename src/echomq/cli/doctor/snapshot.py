@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import TypeAlias
 
 from echomq.cli.permissions import Role
 from echomq.connector.address import Address
@@ -166,8 +165,8 @@ def _parse_int(text: str) -> int | None:
     return int(text) if text.isascii() and text.isdigit() else None
 
 
-Fact: TypeAlias = "str | int | float | bool | Sequence[str] | None"
-Facts: TypeAlias = dict[str, Fact]
+type Fact = str | int | float | bool | Sequence[str] | None
+type Facts = dict[str, Fact]
 
 
 class Level(StrEnum):

@@ -15,7 +15,7 @@ import asyncio
 import os
 from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
 from echomq.connector.address import Address, apply_url, tls_context
@@ -32,8 +32,6 @@ from echomq.connector.topology.delivery import Delivery, Hop
 from echomq.connector.topology.router import NotSentError, Router
 from echomq.errors import ClosedError, EchoMQError
 from echomq.protocol.call import Call, ErrorReply, Reply
-
-T = TypeVar("T")
 
 _REROUTE_INTERVAL_S: Final = 0.5
 """How long a call waits for a connection to one node before it checks whether another node can take it."""
@@ -104,7 +102,7 @@ class AsyncConnector:
             raise
         return connector
 
-    async def run(self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T:
+    async def run[T](self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T:
         """Run a call and return its verdict. `reply_timeout_ms` overrides the configured reply timeout."""
         timeout_s = self._reply_timeout if reply_timeout_ms is None else reply_timeout_ms / 1000
         loop = self._bind()
@@ -129,7 +127,7 @@ class AsyncConnector:
         await self._deliver(delivery, hops, deadline, is_raw=False)
         return call.decode(delivery.finish_one())
 
-    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    async def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls and return a verdict or an exception for each, in order.
 
         The batch is not atomic, and its calls may execute out of order. Calls for different nodes are sent in parallel.

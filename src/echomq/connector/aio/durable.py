@@ -14,7 +14,7 @@ is an ordinary Valkey command, whose reply is never held.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from echomq.connector.aio.connection import (
     AsyncConnection,
@@ -29,7 +29,6 @@ from echomq.connector.topology.router import NotSentError
 from echomq.errors import ClosedError, EchoMQError
 from echomq.protocol.call import Reply
 
-T = TypeVar("T")
 _Write = PendingCall | PendingBatchItem
 
 _MAX_CLOSE_WAIT_S: Final = 2.0
@@ -86,7 +85,9 @@ class AsyncDurableConnection(AsyncConnection):
         elif self._unsent:
             self._run_steps(self._confirmer.check(), self._submit_unsent)
 
-    def _run_steps(self, steps: Steps[T], on_result: Callable[[T], None], replies: list[Reply] | None = None) -> None:
+    def _run_steps[T](
+        self, steps: Steps[T], on_result: Callable[[T], None], replies: list[Reply] | None = None
+    ) -> None:
         """Send the next commands that a `Confirmer` generator yields, and resume it when their replies have arrived."""
         try:
             commands = next(steps) if replies is None else steps.send(replies)

@@ -19,7 +19,7 @@ import os
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import UnexpectedReplyError
@@ -31,8 +31,6 @@ from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import pack
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import CLUSTER_CODES, Call, ErrorReply, Reply
-
-T = TypeVar("T")
 
 SERVER_TIMER_RESOLUTION_MS: Final = 100
 """How much too late the server may end a blocking call."""
@@ -129,7 +127,7 @@ class LongPollConnection:
         try:
             async with asyncio.timeout(wait_ms / 1000) as self._timeout:
                 await self._wait()
-        except (TimeoutError, DisconnectedError):
+        except TimeoutError, DisconnectedError:
             pass
         finally:
             self._timeout = None
@@ -155,7 +153,7 @@ class LongPollConnection:
                 self._timeout = None
         return self._wakeup is None and self._error is None
 
-    async def run_blocking(self, call: Call[T], block_ms: int) -> T | None:
+    async def run_blocking[T](self, call: Call[T], block_ms: int) -> T | None:
         """Run a call after a BLPOP of up to `block_ms`. `take_wakeup` then returns the wake-up, if any.
 
         Returns:

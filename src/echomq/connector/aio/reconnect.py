@@ -286,7 +286,7 @@ class ReconnectingConnection:
                 await self._open(connection)
                 self._open_connections.add(connection)
                 connection.closed.add_done_callback(lambda _: self._open_connections.discard(connection))
-                # After a cancellation, `asyncio.shield` would log the abort below as an error on Python 3.14.
+                # After a cancellation, `asyncio.shield` would log the abort below as an error.
                 await asyncio.wait([connection.ready])
             connection.ready.result()
             if self._router is not None and (info := connection.protocol.server_info) is not None:

@@ -152,7 +152,7 @@ class SyncConnection:
                 self._round_trip(_PING, timeout_s)
             if now > self._reauth_at:
                 self._reauthenticate(timeout_s)
-        except (EchoMQError, OSError):
+        except EchoMQError, OSError:
             return False
         self.is_clean = True
         return protocol.state is _READY
@@ -426,7 +426,7 @@ class SyncConnection:
         self._socket.settimeout(0)
         try:
             data = self._socket.recv(_READ_BYTES)
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return
         finally:
             timeout_s, self._timeout_s = self._timeout_s, 0.0

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, RandomSource
@@ -41,8 +41,6 @@ from echomq.errors import (
     OutcomeUnknownError,
 )
 from echomq.protocol.call import Call, Reply
-
-T = TypeVar("T")
 
 # The kinds of call that may have to wait for the disk or the replicas. Such calls from several threads are sent as one
 # group, so that they share a round trip and any `WAIT` or `WAITAOF`.
@@ -135,7 +133,7 @@ class SyncConnector:
             raise
         return connector
 
-    def run(self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T:
+    def run[T](self, call: Call[T], *, reply_timeout_ms: int | None = None) -> T:
         """Run a call and return its verdict. `reply_timeout_ms` overrides the configured reply timeout."""
         if reply_timeout_ms is not None or call.transition.effect not in _GROUPED:
             return call.decode(self._send_one(call, reply_timeout_ms, is_raw=False))
@@ -144,7 +142,7 @@ class SyncConnector:
             raise result
         return result
 
-    def run_all(self, calls: Sequence[Call[T]], *, reply_timeout_ms: int | None = None) -> list[T | EchoMQError]:
+    def run_all[T](self, calls: Sequence[Call[T]], *, reply_timeout_ms: int | None = None) -> list[T | EchoMQError]:
         """Pipeline calls and return a verdict or an exception for each, in order.
 
         The batch is not atomic, and its calls may execute out of order. Nodes are called one after another, each with
@@ -162,7 +160,7 @@ class SyncConnector:
         address = self._router.node_for(call.keys[0])
         return self._groups.get(address) or self._groups.setdefault(address, GroupCommit(self._send_group))
 
-    def _send_group(self, calls: Sequence[Call[T]], waited_s: float) -> list[T | EchoMQError]:
+    def _send_group[T](self, calls: Sequence[Call[T]], waited_s: float) -> list[T | EchoMQError]:
         """Send the calls that `GroupCommit` has collected. `waited_s` is deducted from their timeout."""
         if len(calls) > 1:
             return self._pipeline(calls, None, waited_s)
@@ -171,7 +169,7 @@ class SyncConnector:
         except OutcomeUnknownError as error:
             return [error]
 
-    def _pipeline(
+    def _pipeline[T](
         self, calls: Sequence[Call[T]], reply_timeout_ms: int | None, waited_s: float = 0
     ) -> list[T | EchoMQError]:
         timeout_s = self._reply_timeout if reply_timeout_ms is None else reply_timeout_ms / 1000

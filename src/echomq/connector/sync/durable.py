@@ -11,7 +11,7 @@ their ten calls become the next exchange, and share one round trip and one confi
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import describe_cause
@@ -21,8 +21,6 @@ from echomq.connector.durability import Confirmer, Steps, needs_wait
 from echomq.connector.sync.connection import StaleConnectionError, SyncConnection
 from echomq.errors import ConnectionFailedError, DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call, Reply
-
-T = TypeVar("T")
 
 _NO_REPLY: Final = (ConnectionFailedError, OutcomeUnknownError)  # Building a union for each call would be slow.
 
@@ -57,7 +55,7 @@ class SyncDurableConnection(SyncConnection):
                 results[index] = confirmation.error_for(calls[index], results[index]) or results[index]
         return results
 
-    def _run_steps(self, steps: Steps[T], timeout_s: float) -> tuple[T, Reply]:
+    def _run_steps[T](self, steps: Steps[T], timeout_s: float) -> tuple[T, Reply]:
         """Return the result of the steps, and the last reply or connection error."""
         commands = next(steps)
         while True:
@@ -118,7 +116,7 @@ class GroupCommit:
         self._send_lock = threading.Lock()
         self._thread = _ThreadState()
 
-    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Return a decoded reply or an exception for each call, in order. Raises if none of the group was executed."""
         # The guard raises if a signal handler makes a call while its thread is in here, which would deadlock.
         with self._thread.guard:

@@ -99,7 +99,7 @@ class SyncPubSub:
                 return None
             try:
                 self._wait(remaining_s)
-            except (DisconnectedError, ProtocolError):
+            except DisconnectedError, ProtocolError:
                 if not self._was_subscribed:
                     raise
                 self._handle_disconnect()
@@ -115,7 +115,7 @@ class SyncPubSub:
             return
         try:
             self._subscribe_on(self._connection, new)
-        except (DisconnectedError, ProtocolError):
+        except DisconnectedError, ProtocolError:
             self._handle_disconnect()
         self._channels += new
 

@@ -121,7 +121,7 @@ class Sentinel(DynamicTopology):
             case _:
                 return False
 
-    def survey_replicas(self, source: Address, others: Sequence[Address]) -> Generator[Address, Reply, None]:
+    def survey_replicas(self, source: Address, others: Sequence[Address]) -> Generator[Address, Reply]:
         """Yield the sentinels to send `replicas_command` to, and receive their replies or errors.
 
         A sentinel that is cut off together with the old primary sees the promoted replica as down. A replica is

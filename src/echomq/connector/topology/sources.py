@@ -18,7 +18,7 @@ error reveals this. Two rules make that harmless:
 import math
 from collections.abc import Callable, Generator, Hashable
 from contextlib import suppress
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
@@ -30,8 +30,6 @@ from echomq.connector.topology.base import DynamicTopology
 from echomq.connector.topology.sentinel import Sentinel
 from echomq.errors import DisconnectedError, EchoMQError, HandshakeError, OutcomeUnknownError
 from echomq.protocol.call import ErrorReply, Reply, encode_args
-
-T = TypeVar("T")
 
 QUICK_TIMEOUT_S: Final = 0.5
 """The first timeout of a query, which keeps a silent source from delaying a refresh much."""
@@ -61,7 +59,7 @@ class Query(Struct, frozen=True):
     reconnects: bool = False
 
 
-Queries: TypeAlias = Generator[Query, Reply | EchoMQError, T]
+type Queries[T] = Generator[Query, Reply | EchoMQError, T]
 """Yields queries and receives their replies or errors, until it returns a result."""
 
 

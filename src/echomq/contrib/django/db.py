@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from asgiref.sync import AsyncToSync, ThreadSensitiveContext, sync_to_async
@@ -50,8 +50,6 @@ if TYPE_CHECKING:
     from echomq.features.transactions.database import Execute
     from echomq.features.transactions.deferred import DeferredSend
 
-
-T = TypeVar("T")
 
 _log: Final = logging.getLogger("echomq.django")
 
@@ -466,7 +464,7 @@ class _RelayDatabase:
     def __init__(self, alias: str) -> None:
         self._alias = alias
 
-    def run(self, work: "Callable[[Execute, str], T]") -> T:
+    def run[T](self, work: "Callable[[Execute, str], T]") -> T:
         from echomq.features.transactions.database import limit_idle_time  # noqa: PLC0415 - `django.setup` must stay fast
 
         connection = connections[self._alias]

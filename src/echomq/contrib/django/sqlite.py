@@ -14,15 +14,13 @@ the outbox there.
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from django.db import OperationalError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.features.transactions.selection import is_write
-
-T = TypeVar("T")
 
 WAL_ADVICE: Final = 'SQLite is in WAL mode, so add "transaction_mode": "IMMEDIATE" to the OPTIONS of the database'
 
@@ -88,7 +86,7 @@ def is_wal(connection: BaseDatabaseWrapper) -> bool:
     return bool(connection.connection.execute("PRAGMA journal_mode").fetchall() == [("wal",)])
 
 
-def execute_between_transactions(
+def execute_between_transactions[T](
     connection: BaseDatabaseWrapper, execute: Callable[[str, Sequence[Any]], T], statement: str, values: Sequence[Any]
 ) -> T:
     """Run a relay's statement. A write waits, for the database's `timeout` at most, until no transaction is open."""
@@ -112,7 +110,7 @@ def _begin_alone(driver: Any, timeout_s: float | None = None) -> None:
         driver.execute(f"PRAGMA busy_timeout = {timeout_ms}")
 
 
-def _repeat_while_locked(run: Callable[[], T], driver: Any, timeout_s: float) -> T:
+def _repeat_while_locked[T](run: Callable[[], T], driver: Any, timeout_s: float) -> T:
     deadline, was_in_transaction = SYSTEM_CLOCK.monotonic() + timeout_s, driver.in_transaction
     while True:
         try:

@@ -8,7 +8,7 @@ with the Django integration. This module only supplies the schema and runs the s
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
@@ -16,8 +16,6 @@ from sqlalchemy.util import greenlet_spawn
 
 from echomq.features.transactions.database import Execute, limit_idle_time
 from echomq.features.transactions.table import TABLE_NAME
-
-T = TypeVar("T")
 
 
 def outbox_table(metadata: sa.MetaData) -> sa.Table:
@@ -88,7 +86,7 @@ class RelayDatabase:
         )
         self._runner: asyncio.Runner | None = None
 
-    def run(self, work: Callable[[Execute, str], T]) -> T:
+    def run[T](self, work: Callable[[Execute, str], T]) -> T:
         """Call `work` in a transaction."""
         return self._call(partial(self._run, work))
 
@@ -104,7 +102,7 @@ class RelayDatabase:
                 self._runner.close()
                 self._runner = None
 
-    def _run(self, work: Callable[[Execute, str], T]) -> T:
+    def _run[T](self, work: Callable[[Execute, str], T]) -> T:
         with self._engine.connect() as connection:
             lock_clause = _lock_clause(connection.dialect)
             if connection.dialect.name != "sqlite":  # Stricter levels would lock or abort the application's inserts.
@@ -113,7 +111,7 @@ class RelayDatabase:
                 limit_idle_time(partial(execute, connection), connection.dialect.name)
                 return work(partial(execute, connection), lock_clause)
 
-    def _call(self, function: Callable[[], T]) -> T:
+    def _call[T](self, function: Callable[[], T]) -> T:
         if not self._engine.dialect.is_async:
             return function()
         self._runner = self._runner or asyncio.Runner(loop_factory=asyncio.new_event_loop)

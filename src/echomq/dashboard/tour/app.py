@@ -9,7 +9,7 @@ of free play.
 import asyncio
 from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -26,8 +26,6 @@ from echomq.dashboard.tour.listing import build_listings, highlight_lines
 from echomq.dashboard.tour.play import ACTIONS, MAX_ACTIONS, PlayState, advance
 from echomq.dashboard.tour.steps import Chapter, Recording, Step, record
 from echomq.dashboard.web import choice_param, create_site, int_param, render, url
-
-T = TypeVar("T")
 
 MAX_RERUNS: Final = 50
 """How many reruns of chapters, and how many states of free play, stay in memory. The URLs of older ones expire."""
@@ -141,7 +139,7 @@ class Tour:
         return await record(chapter, self._options, namespace=self._namespace, inputs=inputs)
 
 
-def _remember(runs: dict[str, T], name: str, run: T) -> None:
+def _remember[T](runs: dict[str, T], name: str, run: T) -> None:
     runs[name] = run
     if len(runs) > MAX_RERUNS:
         del runs[next(iter(runs))]

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, cycle
-from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, Generic, TypeVar
 
 import hiredis
 import msgspec
@@ -28,8 +28,6 @@ from echomq.protocol.decoding import decode_bytes, decode_int
 from echomq.protocol.ids import MAX_NODE_ID, JobId, Minter
 from echomq.protocol.keys import QueueKeys
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Verdict_co = TypeVar("Verdict_co", covariant=True)
 
 KEY_TTL_MS: Final = 60_000
@@ -166,19 +164,19 @@ class ScratchQueue:
         """Return a new job id."""
         return self._minter.mint()
 
-    async def run(
+    async def run[**P, T](
         self, handle: Callable[Concatenate[QueueKeys, P], Call[T]], *args: P.args, **kwargs: P.kwargs
     ) -> Exchange[T | ServerError]:
         """Run a transition as a Lua script."""
         return await self._run(self._lua, handle(self.keys, *args, **kwargs), _format_call(handle, args, kwargs))
 
-    async def run_native(
+    async def run_native[**P, T](
         self, handle: Callable[Concatenate[QueueKeys, P], Call[T]], *args: P.args, **kwargs: P.kwargs
     ) -> Exchange[T | ServerError]:
         """Run a transition as an application would: natively if the server allows it, and otherwise in Lua."""
         return await self._run(self._native, handle(self.keys, *args, **kwargs), _format_call(handle, args, kwargs))
 
-    async def run_unrecorded(self, *calls: Call[T]) -> list[T]:
+    async def run_unrecorded[T](self, *calls: Call[T]) -> list[T]:
         """Run calls in order and return their verdicts. Call `read_keys` before the next recorded command."""
         for call in calls:
             self._note_keys(call)
@@ -231,7 +229,7 @@ class ScratchQueue:
             if family := _KEY_FAMILIES.get(name.partition(":")[0]):
                 self._known_keys[name] = family
 
-    async def _run(self, connector: AsyncConnector, call: Call[T], python: str) -> Exchange[T | ServerError]:
+    async def _run[T](self, connector: AsyncConnector, call: Call[T], python: str) -> Exchange[T | ServerError]:
         self._note_keys(call)
         # Skip the decoder, because the page shows the raw reply as well as the verdict.
         reply = await connector.run(msgspec.structs.replace(call, decoder=lambda reply: reply))
@@ -244,7 +242,7 @@ class ScratchQueue:
             verdict = error
         return await self._record(call.transition, python, *_parse_command(self._sent[-1], call), reply, verdict)
 
-    async def _record(
+    async def _record[T](
         self,
         transition: Transition | None,
         python: str | None,

@@ -115,7 +115,7 @@ def _parse_cursor(text: str | None) -> ScheduleCursor | None:
     try:
         score, name = text.split(" ")
         return ScheduleCursor(b"inf" if score == "inf" else b"%d" % float(score), bytes.fromhex(name))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InvalidOptionError("cursor", text, "the cursor of the previous page") from None
 
 

@@ -17,7 +17,7 @@ and sharding, which splits one queue into several *shards*. A *lane* is a named 
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, cast
 
 from msgspec.structs import replace
 
@@ -43,7 +43,6 @@ from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.sizes import check_sizes
 
-R = TypeVar("R")
 _Verdict = Enqueued | Scheduled | Duplicate
 
 _Sent = tuple[QueueKeys, _Verdict, bytes, LaneName | None]  # A job's queue, verdict, payload and lane.
@@ -62,7 +61,7 @@ class AsyncDeferrer(Protocol):
         """Return new ids for jobs that may be deferred."""
         ...
 
-    async def defer(
+    async def defer[R](
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral | None
     ) -> list[JobHandle[R]] | None:
         """Take over the jobs and return their handles, or return None if the producer should send them now.
@@ -223,7 +222,7 @@ class AsyncProducer(AsyncJobWriter):
         """Return a handle for an existing job, without contacting the server."""
         return JobHandle(job_id, definition, is_new=False, backend=self._backend)
 
-    def inherit_lane(self, messages: Sequence[Message[R]]) -> Sequence[Message[R]]:
+    def inherit_lane[R](self, messages: Sequence[Message[R]]) -> Sequence[Message[R]]:
         """Put new jobs or workflow nodes in the lane of the job that is running the calling code, where allowed.
 
         This happens before the hooks run, and before any wait for a commit.
@@ -235,7 +234,7 @@ class AsyncProducer(AsyncJobWriter):
             for message in messages
         ]
 
-    def _inherits(self, message: Message[R], lane: str) -> bool:
+    def _inherits[R](self, message: Message[R], lane: str) -> bool:
         job_id, shards = message.options.job_id, self._router.declared_count(message.definition.queue)
         # An id is only unique within a shard, and the lane chooses the shard. If a given id took the lane of each
         # caller, callers in different lanes could create the job at the same moment.
@@ -243,11 +242,11 @@ class AsyncProducer(AsyncJobWriter):
             return False
         return can_inherit_lane(message, shards)
 
-    def _remember_lane(self, message: Message[R], job_id: JobId) -> None:
+    def _remember_lane[R](self, message: Message[R], job_id: JobId) -> None:
         if (lane := message.options.lane) is not None and self._router.declared_count(message.definition.queue) != 1:
             self._unconfirmed_lanes.add(job_id, lane)
 
-    async def enqueue(self, message: Message[R]) -> JobHandle[R]:
+    async def enqueue[R](self, message: Message[R]) -> JobHandle[R]:
         """Enqueue or defer one job."""
         if CURRENT_JOB.get() is not None or FOREIGN_TASK_LANE.get() is not None:
             [message] = self.inherit_lane([message])
@@ -259,7 +258,7 @@ class AsyncProducer(AsyncJobWriter):
             await hook.aon_write(1)
         return handle
 
-    async def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
+    async def enqueue_many[R](self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue or defer jobs after validating all of them, one queue after another.
 
         Raises:
@@ -276,7 +275,7 @@ class AsyncProducer(AsyncJobWriter):
             await hook.aon_write(len(handles))
         return handles
 
-    async def _enqueue_with_hooks(self, originals: Sequence[Message[R]], *, is_bulk: bool) -> list[JobHandle[R]]:
+    async def _enqueue_with_hooks[R](self, originals: Sequence[Message[R]], *, is_bulk: bool) -> list[JobHandle[R]]:
         """Give each job its id, run `on_enqueue`, and defer or send the jobs. An unsupported `on_commit` raises."""
         # Keep the messages for which the caller has chosen no id. Only those may get another id after a collision.
         unnamed = [message if message.options.job_id is None else None for message in originals]
@@ -291,7 +290,7 @@ class AsyncProducer(AsyncJobWriter):
                 self._remember_lane(message, id_of(message))
         return deferred or await self.send(messages, unnamed, is_bulk=is_bulk)
 
-    async def send(
+    async def send[R](
         self,
         messages: Sequence[Message[R]],
         originals: Sequence[Message[R] | None],
@@ -344,7 +343,7 @@ class AsyncProducer(AsyncJobWriter):
             except EchoMQError as error:
                 _log.debug("Queue %s: failed to subscribe to discarded jobs: %s", queue, error)
 
-    async def _write_message(self, message: Message[R]) -> JobHandle[R]:
+    async def _write_message[R](self, message: Message[R]) -> JobHandle[R]:
         session, queue = self._sessions.current, message.definition.queue
         # If an earlier enqueue has given up on the server, fail now rather than wait for each lookup's timeout.
         if session.breaker.failure is not None:
@@ -377,7 +376,7 @@ class AsyncProducer(AsyncJobWriter):
         routed = None if keys is destination else keys
         return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, routed)
 
-    async def _write_messages(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
+    async def _write_messages[R](self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         if self._sessions.current.breaker.failure is not None:
             await self.check_breaker()
         await self._check_references(message.definition for message in messages)
@@ -406,7 +405,7 @@ class AsyncProducer(AsyncJobWriter):
         remaining = [_for_retry(message, job.job_id) for message, job, handle in pairs if handle is None]
         raise PartialEnqueueError(handles, remaining, failure) from failure
 
-    async def _try_queue(
+    async def _try_queue[R](
         self, queue: str, messages: Sequence[Message[R]], jobs: list[NewJob]
     ) -> tuple[list[JobHandle[R] | None], list[NewJob], EchoMQError | None]:
         """Send the jobs of one queue, and return any error instead of raising it.
@@ -445,7 +444,7 @@ class AsyncProducer(AsyncJobWriter):
             handles[index] = to_handle(messages[index], jobs[index], verdict)
         return handles, jobs, failure
 
-    async def _find_elsewhere(
+    async def _find_elsewhere[R](
         self, destination: Destination, messages: Sequence[Message[R]], jobs: Sequence[NewJob]
     ) -> dict[int, JobHandle[R]]:
         """Return handles, by position, for the repeats among the jobs of one queue that another shard knows."""
@@ -464,7 +463,7 @@ class AsyncProducer(AsyncJobWriter):
             if (keys := found.get(job.job_id)) is not None
         }
 
-    async def _build_jobs(self, messages: Sequence[Message[R]]) -> list[NewJob]:
+    async def _build_jobs[R](self, messages: Sequence[Message[R]]) -> list[NewJob]:
         has_expiry = any(message.options.expires_in_ms is not None for message in messages)
         now_ms = await self._runner.enqueue_time_ms() if has_expiry else 0
         payloads = [message.payload(expires_at=message.expires_at(now_ms)) for message in messages]
@@ -477,11 +476,11 @@ class AsyncProducer(AsyncJobWriter):
         ]
 
 
-def _with_new_id(message: Message[R], job_id: JobId) -> Message[R]:
+def _with_new_id[R](message: Message[R], job_id: JobId) -> Message[R]:
     return with_options(message, job_id=job_id, is_id_unused=True)
 
 
-def _for_retry(message: Message[R], job_id: JobId) -> Message[R]:
+def _for_retry[R](message: Message[R], job_id: JobId) -> Message[R]:
     """Pin the id and the lane of a job that may have been sent, so that sending it again is idempotent."""
     if message.options.job_id is not None and not message.options.is_id_unused:
         return message

@@ -9,7 +9,7 @@ sends them once and does not call this module again.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from echomq.engine.session.retries import CapacityWait, UnsentJobs
 from echomq.engine.tasks.handle import JobHandle
@@ -17,13 +17,12 @@ from echomq.engine.tasks.message import Message, with_options
 from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
-R = TypeVar("R")
-_Handles = list[JobHandle[R]]
+type _Handles[R] = list[JobHandle[R]]
 
 _MIN_RESEND_SIZE: Final = 20
 
 
-async def enqueue_with_wait(
+async def enqueue_with_wait[R](
     send: Callable[[Message[R]], Awaitable[JobHandle[R]]],
     message: Message[R],
     sleep: Callable[[float], Awaitable[None]],
@@ -40,7 +39,7 @@ async def enqueue_with_wait(
         await sleep(delay_s)
 
 
-async def enqueue_many_with_wait(
+async def enqueue_many_with_wait[R](
     send: Callable[[Sequence[Message[R]]], Awaitable[_Handles[R]]],
     messages: Sequence[Message[R]],
     sleep: Callable[[float], Awaitable[None]],
@@ -75,7 +74,7 @@ async def enqueue_many_with_wait(
     return cast("list[JobHandle[R]]", handles)
 
 
-async def _send_batch(
+async def _send_batch[R](
     send: Callable[[Sequence[Message[R]]], Awaitable[_Handles[R]]], messages: list[Message[R]], batch: list[int]
 ) -> tuple[Sequence[JobHandle[R] | None], EchoMQError | None, bool]:
     """Send the messages at these positions. Returns their handles, any error, and whether any job may now exist."""
@@ -93,7 +92,7 @@ async def _send_batch(
         return [None] * len(batch), error, False
 
 
-def _partial_error(
+def _partial_error[R](
     messages: Iterable[Message[R]], handles: Sequence[JobHandle[R] | None], cause: EchoMQError
 ) -> PartialEnqueueError:
     remaining = [message for message, handle in zip(messages, handles, strict=True) if handle is None]

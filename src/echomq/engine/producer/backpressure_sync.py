@@ -10,7 +10,7 @@ sends them once and does not call this module again.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from echomq.engine.session.retries import CapacityWait, UnsentJobs
 from echomq.engine.tasks.handle import JobHandle
@@ -18,13 +18,12 @@ from echomq.engine.tasks.message import Message, with_options
 from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
-R = TypeVar("R")
-_Handles = list[JobHandle[R]]
+type _Handles[R] = list[JobHandle[R]]
 
 _MIN_RESEND_SIZE: Final = 20
 
 
-def enqueue_with_wait(
+def enqueue_with_wait[R](
     send: Callable[[Message[R]], JobHandle[R]],
     message: Message[R],
     sleep: Callable[[float], None],
@@ -41,7 +40,7 @@ def enqueue_with_wait(
         sleep(delay_s)
 
 
-def enqueue_many_with_wait(
+def enqueue_many_with_wait[R](
     send: Callable[[Sequence[Message[R]]], _Handles[R]],
     messages: Sequence[Message[R]],
     sleep: Callable[[float], None],
@@ -76,7 +75,7 @@ def enqueue_many_with_wait(
     return cast("list[JobHandle[R]]", handles)
 
 
-def _send_batch(
+def _send_batch[R](
     send: Callable[[Sequence[Message[R]]], _Handles[R]], messages: list[Message[R]], batch: list[int]
 ) -> tuple[Sequence[JobHandle[R] | None], EchoMQError | None, bool]:
     """Send the messages at these positions. Returns their handles, any error, and whether any job may now exist."""
@@ -94,7 +93,7 @@ def _send_batch(
         return [None] * len(batch), error, False
 
 
-def _partial_error(
+def _partial_error[R](
     messages: Iterable[Message[R]], handles: Sequence[JobHandle[R] | None], cause: EchoMQError
 ) -> PartialEnqueueError:
     remaining = [message for message, handle in zip(messages, handles, strict=True) if handle is None]

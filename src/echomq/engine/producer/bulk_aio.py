@@ -13,7 +13,7 @@ A2 are debounced under the keys A and B, the first stage has A1 and B1, and the 
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import compress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,7 +26,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import PIPELINE_SIZE, select_batch_error, split_batches
 
-T = TypeVar("T")
 _Verdict = Enqueued | Scheduled | Duplicate
 
 Destination = QueueKeys | Callable[[NewJob], QueueKeys]
@@ -146,6 +145,6 @@ def _without_keys(parts: Sequence[_Part], jobs: Sequence[NewJob], order_keys: Co
     return remaining
 
 
-def _fill(items: list[T], positions: Sequence[int], values: Sequence[T]) -> None:
+def _fill[T](items: list[T], positions: Sequence[int], values: Sequence[T]) -> None:
     for position, value in zip(positions, values, strict=True):
         items[position] = value

@@ -9,7 +9,7 @@ if one could not get a lease. The producer detects that when an id already exist
 
 from collections.abc import Callable
 from operator import methodcaller
-from typing import Final, TypeVar
+from typing import Final
 
 from echomq._utils.errors import NodeLeaseExpiredError, OutOfMemoryError
 from echomq._utils.validation import check_number
@@ -18,8 +18,6 @@ from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.errors import DisconnectedError, OutcomeUnknownError
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-
-T = TypeVar("T")
 
 MAX_COLLISION_RETRIES: Final = 8
 """Retries for a newly minted id that already exists. Each uses another node id, so one is nearly always enough."""
@@ -63,7 +61,7 @@ class AsyncMinter:
         """Renew the node id lease before the next mint. For callers that cannot detect a collision afterwards."""
         self._node_id_lease().require_renewal()
 
-    async def _mint_with_lease(self, mint: Callable[[NodeIdLease], T]) -> T:
+    async def _mint_with_lease[T](self, mint: Callable[[NodeIdLease], T]) -> T:
         lease = self._node_id_lease()
         for _ in range(_MAX_LEASE_ATTEMPTS):
             request = lease.prepare()
@@ -80,7 +78,7 @@ class AsyncMinter:
     async def _request_lease(self, lease: NodeIdLease, request: LeaseRequest) -> None:
         try:
             lease.accept(request, await self._runner.run(request.call))
-        except (LeaseUnreachableError, OutOfMemoryError):
+        except LeaseUnreachableError, OutOfMemoryError:
             # No lease is available, but the enqueue itself may still succeed, for example on another node of a cluster.
             # So mint without a lease for now.
             lease.proceed_unleased(request)

@@ -10,7 +10,7 @@ if one could not get a lease. The producer detects that when an id already exist
 
 from collections.abc import Callable
 from operator import methodcaller
-from typing import Final, TypeVar
+from typing import Final
 
 from echomq._utils.errors import NodeLeaseExpiredError, OutOfMemoryError
 from echomq._utils.validation import check_number
@@ -19,8 +19,6 @@ from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.errors import DisconnectedError, OutcomeUnknownError
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-
-T = TypeVar("T")
 
 MAX_COLLISION_RETRIES: Final = 8
 """Retries for a newly minted id that already exists. Each uses another node id, so one is nearly always enough."""
@@ -64,7 +62,7 @@ class SyncMinter:
         """Renew the node id lease before the next mint. For callers that cannot detect a collision afterwards."""
         self._node_id_lease().require_renewal()
 
-    def _mint_with_lease(self, mint: Callable[[NodeIdLease], T]) -> T:
+    def _mint_with_lease[T](self, mint: Callable[[NodeIdLease], T]) -> T:
         lease = self._node_id_lease()
         for _ in range(_MAX_LEASE_ATTEMPTS):
             request = lease.prepare()
@@ -81,7 +79,7 @@ class SyncMinter:
     def _request_lease(self, lease: NodeIdLease, request: LeaseRequest) -> None:
         try:
             lease.accept(request, self._runner.run(request.call))
-        except (LeaseUnreachableError, OutOfMemoryError):
+        except LeaseUnreachableError, OutOfMemoryError:
             # No lease is available, but the enqueue itself may still succeed, for example on another node of a cluster.
             # So mint without a lease for now.
             lease.proceed_unleased(request)

@@ -18,7 +18,7 @@ and sharding, which splits one queue into several *shards*. A *lane* is a named 
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, cast
 
 from msgspec.structs import replace
 
@@ -44,7 +44,6 @@ from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.sizes import check_sizes
 
-R = TypeVar("R")
 _Verdict = Enqueued | Scheduled | Duplicate
 
 _Sent = tuple[QueueKeys, _Verdict, bytes, LaneName | None]  # A job's queue, verdict, payload and lane.
@@ -63,7 +62,7 @@ class SyncDeferrer(Protocol):
         """Return new ids for jobs that may be deferred."""
         ...
 
-    def defer(
+    def defer[R](
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral | None
     ) -> list[JobHandle[R]] | None:
         """Take over the jobs and return their handles, or return None if the producer should send them now.
@@ -220,7 +219,7 @@ class SyncProducer(SyncJobWriter):
         """Return a handle for an existing job, without contacting the server."""
         return JobHandle(job_id, definition, is_new=False, backend=self._backend)
 
-    def inherit_lane(self, messages: Sequence[Message[R]]) -> Sequence[Message[R]]:
+    def inherit_lane[R](self, messages: Sequence[Message[R]]) -> Sequence[Message[R]]:
         """Put new jobs or workflow nodes in the lane of the job that is running the calling code, where allowed.
 
         This happens before the hooks run, and before any wait for a commit.
@@ -232,7 +231,7 @@ class SyncProducer(SyncJobWriter):
             for message in messages
         ]
 
-    def _inherits(self, message: Message[R], lane: str) -> bool:
+    def _inherits[R](self, message: Message[R], lane: str) -> bool:
         job_id, shards = message.options.job_id, self._router.declared_count(message.definition.queue)
         # An id is only unique within a shard, and the lane chooses the shard. If a given id took the lane of each
         # caller, callers in different lanes could create the job at the same moment.
@@ -240,11 +239,11 @@ class SyncProducer(SyncJobWriter):
             return False
         return can_inherit_lane(message, shards)
 
-    def _remember_lane(self, message: Message[R], job_id: JobId) -> None:
+    def _remember_lane[R](self, message: Message[R], job_id: JobId) -> None:
         if (lane := message.options.lane) is not None and self._router.declared_count(message.definition.queue) != 1:
             self._unconfirmed_lanes.add(job_id, lane)
 
-    def enqueue(self, message: Message[R]) -> JobHandle[R]:
+    def enqueue[R](self, message: Message[R]) -> JobHandle[R]:
         """Enqueue or defer one job."""
         if CURRENT_JOB.get() is not None or FOREIGN_TASK_LANE.get() is not None:
             [message] = self.inherit_lane([message])
@@ -256,7 +255,7 @@ class SyncProducer(SyncJobWriter):
             hook.on_write(1)
         return handle
 
-    def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
+    def enqueue_many[R](self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue or defer jobs after validating all of them, one queue after another.
 
         Raises:
@@ -273,7 +272,7 @@ class SyncProducer(SyncJobWriter):
             hook.on_write(len(handles))
         return handles
 
-    def _enqueue_with_hooks(self, originals: Sequence[Message[R]], *, is_bulk: bool) -> list[JobHandle[R]]:
+    def _enqueue_with_hooks[R](self, originals: Sequence[Message[R]], *, is_bulk: bool) -> list[JobHandle[R]]:
         """Give each job its id, run `on_enqueue`, and defer or send the jobs. An unsupported `on_commit` raises."""
         # Keep the messages for which the caller has chosen no id. Only those may get another id after a collision.
         unnamed = [message if message.options.job_id is None else None for message in originals]
@@ -288,7 +287,7 @@ class SyncProducer(SyncJobWriter):
                 self._remember_lane(message, id_of(message))
         return deferred or self.send(messages, unnamed, is_bulk=is_bulk)
 
-    def send(
+    def send[R](
         self,
         messages: Sequence[Message[R]],
         originals: Sequence[Message[R] | None],
@@ -337,7 +336,7 @@ class SyncProducer(SyncJobWriter):
             except EchoMQError as error:
                 _log.debug("Queue %s: failed to subscribe to discarded jobs: %s", queue, error)
 
-    def _write_message(self, message: Message[R]) -> JobHandle[R]:
+    def _write_message[R](self, message: Message[R]) -> JobHandle[R]:
         session, queue = self._sessions.current, message.definition.queue
         # If an earlier enqueue has given up on the server, fail now rather than wait for each lookup's timeout.
         if session.breaker.failure is not None:
@@ -370,7 +369,7 @@ class SyncProducer(SyncJobWriter):
         routed = None if keys is destination else keys
         return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, routed)
 
-    def _write_messages(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
+    def _write_messages[R](self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         if self._sessions.current.breaker.failure is not None:
             self.check_breaker()
         self._check_references(message.definition for message in messages)
@@ -399,7 +398,7 @@ class SyncProducer(SyncJobWriter):
         remaining = [_for_retry(message, job.job_id) for message, job, handle in pairs if handle is None]
         raise PartialEnqueueError(handles, remaining, failure) from failure
 
-    def _try_queue(
+    def _try_queue[R](
         self, queue: str, messages: Sequence[Message[R]], jobs: list[NewJob]
     ) -> tuple[list[JobHandle[R] | None], list[NewJob], EchoMQError | None]:
         """Send the jobs of one queue, and return any error instead of raising it.
@@ -438,7 +437,7 @@ class SyncProducer(SyncJobWriter):
             handles[index] = to_handle(messages[index], jobs[index], verdict)
         return handles, jobs, failure
 
-    def _find_elsewhere(
+    def _find_elsewhere[R](
         self, destination: Destination, messages: Sequence[Message[R]], jobs: Sequence[NewJob]
     ) -> dict[int, JobHandle[R]]:
         """Return handles, by position, for the repeats among the jobs of one queue that another shard knows."""
@@ -457,7 +456,7 @@ class SyncProducer(SyncJobWriter):
             if (keys := found.get(job.job_id)) is not None
         }
 
-    def _build_jobs(self, messages: Sequence[Message[R]]) -> list[NewJob]:
+    def _build_jobs[R](self, messages: Sequence[Message[R]]) -> list[NewJob]:
         has_expiry = any(message.options.expires_in_ms is not None for message in messages)
         now_ms = self._runner.enqueue_time_ms() if has_expiry else 0
         payloads = [message.payload(expires_at=message.expires_at(now_ms)) for message in messages]
@@ -470,11 +469,11 @@ class SyncProducer(SyncJobWriter):
         ]
 
 
-def _with_new_id(message: Message[R], job_id: JobId) -> Message[R]:
+def _with_new_id[R](message: Message[R], job_id: JobId) -> Message[R]:
     return with_options(message, job_id=job_id, is_id_unused=True)
 
 
-def _for_retry(message: Message[R], job_id: JobId) -> Message[R]:
+def _for_retry[R](message: Message[R], job_id: JobId) -> Message[R]:
     """Pin the id and the lane of a job that may have been sent, so that sending it again is idempotent."""
     if message.options.job_id is not None and not message.options.is_id_unused:
         return message

@@ -24,7 +24,7 @@ from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Final, TypedDict, Unpack
 
 from msgspec import Struct, field
 
@@ -57,8 +57,6 @@ if TYPE_CHECKING:
 else:
     embedded_server = LazyModule("echomq.embedded")
 
-
-T = TypeVar("T")
 
 _CLOSED_MESSAGE = "The application is closed. Reopen it with `async with app:` or `with app:`."
 
@@ -292,7 +290,7 @@ def _first_added_key(calls: Sequence[Call[object]]) -> bytes | None:
 
 class _LoopState(Struct):
     connector: AsyncConnector | None = None
-    finalizer: AsyncGenerator[None, None] | None = None
+    finalizer: AsyncGenerator[None] | None = None
     connect_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     reattach_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     shared_tasks: dict[object, asyncio.Task[Reply]] = {}
@@ -391,7 +389,7 @@ class AsyncConnectionManager:
             router=self._address.router,
         )
 
-    async def run(self, call: Call[T]) -> T:
+    async def run[T](self, call: Call[T]) -> T:
         """Run a call. If it could not be sent to the embedded server, restart the server and retry once."""
         if self._level and call.is_confirmed_at(self._level):
             return await self.writer.run(call)
@@ -415,7 +413,7 @@ class AsyncConnectionManager:
                 raise
         return await connector.run(call)
 
-    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    async def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls and return a verdict or an exception for each. Retries like `run`."""
         if self._level and any(call.is_confirmed_at(self._level) for call in calls):
             return await self.writer.run_all(calls)
@@ -449,7 +447,7 @@ class AsyncConnectionManager:
             if probe.record_error(error, uses_wait=uses_wait):
                 await self._run_probe(probe, unused, key)
 
-    async def run_within(self, call: Call[T], timeout_ms: int) -> T:
+    async def run_within[T](self, call: Call[T], timeout_ms: int) -> T:
         """Run an idempotent call with a timeout of its own, which does not affect other calls."""
         try:
             async with asyncio.timeout(timeout_ms / 1000):
@@ -532,7 +530,7 @@ class AsyncConnectionManager:
 
     async def _close_with_loop(
         self, loop: asyncio.AbstractEventLoop, connector: AsyncConnector
-    ) -> AsyncGenerator[None, None]:
+    ) -> AsyncGenerator[None]:
         """Stay suspended at `yield`, and close the connector when the event loop or `close` finalizes the generator."""
         try:
             yield
@@ -612,7 +610,7 @@ class SyncConnectionManager:
         self._address.check_allowed()
         return replace(self._options, url=self._address.resolve())
 
-    def run(self, call: Call[T]) -> T:
+    def run[T](self, call: Call[T]) -> T:
         """Run a call. If it could not be sent to the embedded server, restart the server and retry once."""
         if self._level and call.is_confirmed_at(self._level):
             return self.writer.run(call)
@@ -632,7 +630,7 @@ class SyncConnectionManager:
                 raise
         return connector.run(call)
 
-    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls and return a verdict or an exception for each. Retries like `run`."""
         if self._level and any(call.is_confirmed_at(self._level) for call in calls):
             return self.writer.run_all(calls)
@@ -666,7 +664,7 @@ class SyncConnectionManager:
             if probe.record_error(error, uses_wait=uses_wait):
                 self._run_probe(probe, unused, key)
 
-    def run_within(self, call: Call[T], timeout_ms: int) -> T:
+    def run_within[T](self, call: Call[T], timeout_ms: int) -> T:
         """Run an idempotent call with a timeout of its own, which does not affect other calls."""
         manager = self.writer if self._level and call.is_confirmed_at(self._level) else self
         return manager.connector().run(call, reply_timeout_ms=timeout_ms)

@@ -24,7 +24,7 @@ The history of finished jobs is encrypted by the worker's `HistoryWriter`, becau
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 from msgspec import Struct
@@ -50,8 +50,6 @@ from echomq.serialization.encryption import (
 )
 from echomq.serialization.envelope import decrypt_payload, encrypt_payload, transfer_payload
 from echomq.serialization.history import decrypt_batch
-
-T = TypeVar("T")
 
 # Matches the prefix of an error that stays readable, such as `cancelled: `. It also matches the empty string.
 _CAUSE: Final = re.compile(f"(?:(?:{CANCELLED}|{COMPENSATED}|{EXPIRED}|refused)(?:: |$))?".encode())
@@ -188,7 +186,7 @@ BATCH_READS: Final = frozenset({"read_history", "scan_jobs"})
 """Their verdicts hold up to 1,000 jobs, so the runner passes them to `decrypt_batch_reads` outside the event loop."""
 
 
-def with_encryption(keyring: Keyring, call: Call[T]) -> Call[T]:
+def with_encryption[T](keyring: Keyring, call: Call[T]) -> Call[T]:
     """Return a call that encrypts its arguments or decrypts its verdict. No transition needs both."""
     transition, decode = call.transition, call.decoder
     # The trailing arguments of `scan_jobs` are texts to look for in payloads. Drop them: the server cannot search
@@ -204,7 +202,7 @@ def with_encryption(keyring: Keyring, call: Call[T]) -> Call[T]:
     return encrypt_call(keyring, call)
 
 
-def decrypt_batch_reads(keyring: Keyring, calls: Sequence[Call[Any]], verdicts: Sequence[T]) -> list[T]:
+def decrypt_batch_reads[T](keyring: Keyring, calls: Sequence[Call[Any]], verdicts: Sequence[T]) -> list[T]:
     """Decrypt the verdicts of those calls that are among the `BATCH_READS`."""
     return [
         decrypt_verdict(keyring, verdict, call.subject) if call.transition.name in BATCH_READS else verdict
@@ -212,7 +210,7 @@ def decrypt_batch_reads(keyring: Keyring, calls: Sequence[Call[Any]], verdicts: 
     ]
 
 
-def encrypt_call(keyring: Keyring, call: Call[T]) -> Call[T]:
+def encrypt_call[T](keyring: Keyring, call: Call[T]) -> Call[T]:
     """Return a call with the application's data encrypted, unless the keyring is set to write plain data."""
     name = call.transition.name
     if name not in ("send_signal", "save_step") and not (keyring.encrypts and name in ENCRYPTED_ARGS):
@@ -307,7 +305,7 @@ def _find_field(name: str, stored: bytes) -> bytes | None:
     return _FIELDS.get(name)
 
 
-def decrypt_verdict(keyring: Keyring, verdict: T, subject: object = None) -> T:
+def decrypt_verdict[T](keyring: Keyring, verdict: T, subject: object = None) -> T:
     """Return a copy of a verdict with its encrypted values decrypted, as far as the keys allow.
 
     The expected owner of a value is the `job_id` of the innermost struct that contains the value. If no such struct has
@@ -423,5 +421,5 @@ def transfer_copy(keyring: Keyring, job_id: JobId, copy: JobCopy) -> JobCopy:
 
     # `fields` is the job's row as a flat list: name, value, name, value.
     fields = [*copy.fields]
-    fields[1::2] = map(transfer, fields[::2], fields[1::2])
+    fields[1::2] = map(transfer, fields[::2], fields[1::2], strict=False)
     return replace(copy, fields=fields, output=[transfer(b"data", item) for item in copy.output])

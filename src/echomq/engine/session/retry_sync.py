@@ -22,7 +22,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
@@ -48,8 +48,6 @@ from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.shared.calls import ADD_MARKERS
 from echomq.protocol.sizes import MAX_BATCH_SIZE, select_batch_error
-
-T = TypeVar("T")
 
 _INITIAL_DELAY_MS: Final = 25
 _MAX_DELAY_MS: Final = 250
@@ -129,7 +127,7 @@ class SyncRetrier:
         self._connections = session.sync
         self._deadline = started + session.retry_timeout_s
 
-    def write(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def write[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls that can create their queues, and return a verdict or an exception for each, in order."""
         policy = calls[0].transition.retry
         if policy != "never" and self._session.breaker.failure is not None:
@@ -149,7 +147,7 @@ class SyncRetrier:
         self._address.was_reached |= select_batch_error(results) is None
         return results
 
-    def _resend_all(self, calls: Sequence[Call[T]], results: list[T | EchoMQError]) -> list[T | EchoMQError]:
+    def _resend_all[T](self, calls: Sequence[Call[T]], results: list[T | EchoMQError]) -> list[T | EchoMQError]:
         """Repeat a failed pipeline: at once after freeing memory on a full server, and with backoff in an outage."""
         for _ in range(_MAX_MAKE_ROOM_ROUNDS):
             if not self._make_room(calls, results):
@@ -162,7 +160,7 @@ class SyncRetrier:
             results = self.send(calls)
         return results
 
-    def lease_node_id(self, call: Call[T]) -> T:
+    def lease_node_id[T](self, call: Call[T]) -> T:
         """Run a request to lease a node id, the number that makes this process's job ids unique.
 
         With one primary, the request is retried like an enqueue. In a cluster it gets one short try, because the
@@ -184,7 +182,7 @@ class SyncRetrier:
                 raise
             raise LeaseUnreachableError(str(error)) from error
 
-    def retry(self, operation: Callable[[], T], keys: QueueKeys | None = None) -> T:
+    def retry[T](self, operation: Callable[[], T], keys: QueueKeys | None = None) -> T:
         """Run an operation that an enqueue depends on and that is safe to retry."""
         self.check_breaker(keys)
         delays = self._delays()
@@ -198,7 +196,7 @@ class SyncRetrier:
                 failure = error
             self._pause(delay_s, failure)
 
-    def send(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def send[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls once, except those that would add jobs to a server that fails `check_server`."""
         if SYSTEM_CLOCK.monotonic() < self._address.safe_until or not (errors := self._check_servers(calls)):
             return self._send_and_register(calls)
@@ -227,7 +225,7 @@ class SyncRetrier:
                 outage = error if is_outage(error) else outage
         return errors
 
-    def _send_and_register(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def _send_and_register[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls once, and register their queues if that is due. The registration never affects the results."""
         if not calls:
             return []
@@ -244,14 +242,14 @@ class SyncRetrier:
         registrar.record_result(queues, results.pop())
         return results
 
-    def _send_with_checks(self, calls: Sequence[Call[T]], queues: Sequence[QueueKeys]) -> list[T | EchoMQError]:
+    def _send_with_checks[T](self, calls: Sequence[Call[T]], queues: Sequence[QueueKeys]) -> list[T | EchoMQError]:
         checks = self._hooks.list_checks(self._session, queues)
         results = _run_all(self._connections, [*(check.call for check in checks), *calls])
         for check, result in zip(checks, results, strict=False):
             check.receive(result)
         return results[len(checks) :]
 
-    def resend_missing(self, calls: Sequence[Call[T]], results: Sequence[T | EchoMQError]) -> list[T | EchoMQError]:
+    def resend_missing[T](self, calls: Sequence[Call[T]], results: Sequence[T | EchoMQError]) -> list[T | EchoMQError]:
         """Retry the enqueues that have failed. A job that an earlier try has created is reported as new."""
         enqueues = [PendingEnqueue(call, result) for call, result in zip(calls, results, strict=True)]
         for _ in range(_MAX_MAKE_ROOM_ROUNDS):
@@ -297,7 +295,7 @@ class SyncRetrier:
             if isinstance(result, EchoMQError) or _is_held_by_other_job(enqueue.call, result):
                 enqueue.result = result
 
-    def _mark_and_send(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def _mark_and_send[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Mark the job ids as resent, and send the calls only if that has succeeded."""
         marks = [mark_resent(QueueKeys.from_key(call.keys[0]), [id_ for id_, _ in jobs_in(call)]) for call in calls]
         error = select_batch_error(_run_all(self._connections, marks))
@@ -418,14 +416,14 @@ def _is_held_by_other_job(call: Call[Any], verdict: object) -> bool:
     return call.transition is ENQUEUE_UNIQUE and isinstance(verdict, Duplicate) and verdict.job_id != call.subject
 
 
-def _run_all(connections: SyncConnectionManager, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+def _run_all[T](connections: SyncConnectionManager, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
     try:
         return connections.run_all(calls) if calls else []
     except EchoMQError as error:
         return [error] * len(calls)
 
 
-def _run_or_raise(connections: SyncConnectionManager, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+def _run_or_raise[T](connections: SyncConnectionManager, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
     results = _run_all(connections, calls)
     if (error := select_batch_error(results)) is not None:
         raise error

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar, Unpack
+from typing import Any, Protocol, Unpack
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import UnconfirmedError
@@ -34,17 +34,15 @@ from echomq.protocol.claim.calls import TAKE
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE, verdicts_or_raise
 
-T = TypeVar("T")
-
 
 class AsyncCallRunner(Protocol):
     """Runs calls against a server."""
 
-    async def run(self, call: Call[T]) -> T:
+    async def run[T](self, call: Call[T]) -> T:
         """Run a call and return its verdict."""
         ...
 
-    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    async def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls and return a verdict or an exception for each, in order."""
         ...
 
@@ -53,7 +51,7 @@ class AsyncCallRunner(Protocol):
         ...
 
 
-async def run_or_raise(
+async def run_or_raise[T](
     runner: AsyncCallRunner, calls: Sequence[Call[T]], *, pipeline_size: int = MAX_BATCH_SIZE
 ) -> list[T]:
     """Pipeline calls and return their verdicts in order. Raise the first error once its round trip has ended."""
@@ -84,7 +82,7 @@ class AsyncSessionRunner:
         self._sessions = sessions
         self._keyring = sessions.keyring
 
-    async def run(self, call: Call[T]) -> T:
+    async def run[T](self, call: Call[T]) -> T:
         """Run a call and return its verdict."""
         session, transition = self._sessions.current, call.transition
         if self._keyring.key_ids:
@@ -119,16 +117,16 @@ class AsyncSessionRunner:
         session.address.was_reached = True
         return verdict
 
-    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    async def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls, and return a verdict or an exception for each. The first call decides how all are retried."""
         keyring = self._keyring
         return await self._run_all([with_encryption(keyring, call) for call in calls] if keyring.key_ids else calls)
 
-    async def send_once(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    async def send_once[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline writes that are already encrypted and register their queues, without retries or the breaker."""
         return await AsyncRetrier(self._sessions.current, self._hooks, SYSTEM_CLOCK.monotonic()).send(calls)
 
-    async def _run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    async def _run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         session = self._sessions.current
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.retry == "resend"):
             return await AsyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).write(calls)
@@ -164,7 +162,7 @@ class AsyncSessionRunner:
         """Run a raw command."""
         return await self._sessions.current.aio.command(*parts, **options)
 
-    async def retry(self, operation: Callable[[], Awaitable[T]], keys: QueueKeys | None = None) -> T:
+    async def retry[T](self, operation: Callable[[], Awaitable[T]], keys: QueueKeys | None = None) -> T:
         """Run an idempotent operation that an enqueue depends on, and retry it like the enqueue."""
         return await AsyncRetrier(self._sessions.current, self._hooks, SYSTEM_CLOCK.monotonic()).retry(operation, keys)
 

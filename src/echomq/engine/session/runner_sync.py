@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar, Unpack
+from typing import Any, Protocol, Unpack
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import UnconfirmedError
@@ -35,17 +35,15 @@ from echomq.protocol.claim.calls import TAKE
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE, verdicts_or_raise
 
-T = TypeVar("T")
-
 
 class SyncCallRunner(Protocol):
     """Runs calls against a server."""
 
-    def run(self, call: Call[T]) -> T:
+    def run[T](self, call: Call[T]) -> T:
         """Run a call and return its verdict."""
         ...
 
-    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls and return a verdict or an exception for each, in order."""
         ...
 
@@ -54,7 +52,9 @@ class SyncCallRunner(Protocol):
         ...
 
 
-def run_or_raise(runner: SyncCallRunner, calls: Sequence[Call[T]], *, pipeline_size: int = MAX_BATCH_SIZE) -> list[T]:
+def run_or_raise[T](
+    runner: SyncCallRunner, calls: Sequence[Call[T]], *, pipeline_size: int = MAX_BATCH_SIZE
+) -> list[T]:
     """Pipeline calls and return their verdicts in order. Raise the first error once its round trip has ended."""
     if len(calls) == 1:
         return [runner.run(calls[0])]
@@ -83,7 +83,7 @@ class SyncSessionRunner:
         self._sessions = sessions
         self._keyring = sessions.keyring
 
-    def run(self, call: Call[T]) -> T:
+    def run[T](self, call: Call[T]) -> T:
         """Run a call and return its verdict."""
         session, transition = self._sessions.current, call.transition
         if self._keyring.key_ids:
@@ -118,16 +118,16 @@ class SyncSessionRunner:
         session.address.was_reached = True
         return verdict
 
-    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls, and return a verdict or an exception for each. The first call decides how all are retried."""
         keyring = self._keyring
         return self._run_all([with_encryption(keyring, call) for call in calls] if keyring.key_ids else calls)
 
-    def send_once(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def send_once[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline writes that are already encrypted and register their queues, without retries or the breaker."""
         return SyncRetrier(self._sessions.current, self._hooks, SYSTEM_CLOCK.monotonic()).send(calls)
 
-    def _run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def _run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         session = self._sessions.current
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.retry == "resend"):
             return SyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).write(calls)
@@ -163,7 +163,7 @@ class SyncSessionRunner:
         """Run a raw command."""
         return self._sessions.current.sync.command(*parts, **options)
 
-    def retry(self, operation: Callable[[], T], keys: QueueKeys | None = None) -> T:
+    def retry[T](self, operation: Callable[[], T], keys: QueueKeys | None = None) -> T:
         """Run an idempotent operation that an enqueue depends on, and retry it like the enqueue."""
         return SyncRetrier(self._sessions.current, self._hooks, SYSTEM_CLOCK.monotonic()).retry(operation, keys)
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, I
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -20,8 +20,6 @@ from echomq._utils.event_loop import run_coroutine, run_in_thread
 from echomq._utils.interrupts import interruptible, limit_wait
 from echomq.engine.session.node_id_lease import LEASE_WAIT_MS, LeaseFuture
 from echomq.engine.session.registrar import QueueRegistrar
-
-T = TypeVar("T")
 
 MAX_DATABASE_CALLS: Final = 4
 """How many calls of one event loop use the outbox's database at a time. Each opens a connection of its own."""
@@ -49,7 +47,7 @@ class SyncWaits:
         return interruptible(function, keeps_result=True)()  # A step that has finished must not run again.
 
     @staticmethod
-    def iterate(items: Iterable[T]) -> Iterator[T]:
+    def iterate[T](items: Iterable[T]) -> Iterator[T]:
         """Yield the items that a task has passed to `ctx.iterate`, and allow their source to be interrupted."""
         end: Any = object()
         advance = interruptible(partial(next, interruptible(iter)(items), end))
@@ -63,7 +61,7 @@ class SyncWaits:
         return run_coroutine(asyncio.wait_for(result, None), "step") if inspect.isawaitable(result) else result
 
     @staticmethod
-    def ignore_cancellation(function: Callable[[], T], _is_ignored: Callable[[], bool]) -> T:
+    def ignore_cancellation[T](function: Callable[[], T], _is_ignored: Callable[[], bool]) -> T:
         """Just call the function. Unlike async code, a thread is never cancelled by a `TaskGroup` or a timeout."""
         return function()
 
@@ -73,7 +71,7 @@ class SyncWaits:
         return nullcontext()
 
     @staticmethod
-    def for_call(function: Callable[[], T]) -> T:
+    def for_call[T](function: Callable[[], T]) -> T:
         """Return the result of a blocking function."""
         return function()
 
@@ -114,7 +112,7 @@ class AsyncWaits:
     call_and_await = call_step
 
     @staticmethod
-    async def iterate(items: Iterable[T] | AsyncIterable[T]) -> AsyncIterator[T]:
+    async def iterate[T](items: Iterable[T] | AsyncIterable[T]) -> AsyncIterator[T]:
         """See `SyncWaits.iterate`. The source may be async."""
         if isinstance(items, AsyncIterable):
             async for item in items:
@@ -124,7 +122,9 @@ class AsyncWaits:
                 yield item
 
     @staticmethod
-    async def ignore_cancellation(function: Callable[[], Coroutine[Any, Any, T]], is_ignored: Callable[[], bool]) -> T:
+    async def ignore_cancellation[T](
+        function: Callable[[], Coroutine[Any, Any, T]], is_ignored: Callable[[], bool]
+    ) -> T:
         """Run a function in an asyncio task of its own, and hold back cancellations while `is_ignored()` is true.
 
         A cancellation of the caller is passed on to the function once `is_ignored()` is false.
@@ -148,12 +148,12 @@ class AsyncWaits:
         return asyncio.timeout(seconds)
 
     @staticmethod
-    async def for_call(function: Callable[[], T]) -> T:
+    async def for_call[T](function: Callable[[], T]) -> T:
         """See `SyncWaits.for_call`."""
         return await run_in_thread(function)
 
     @staticmethod
-    async def for_database(function: Callable[[], T]) -> T:
+    async def for_database[T](function: Callable[[], T]) -> T:
         """Like `for_call`, for a function that may connect to a database. Thousands of callers take turns."""
         async with _database_slots.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(MAX_DATABASE_CALLS)):
             return await run_in_thread(function)

@@ -4,7 +4,7 @@ Callers enqueue one value per job. A worker collects such jobs, and calls the fu
 The function reports each job's outcome on its item, so one job of a batch can fail while the others complete.
 """
 
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, overload
+from typing import Any, Final, Self, overload
 
 from msgspec import Struct
 
@@ -13,25 +13,13 @@ from echomq.engine.tasks.context import Context, ContextBackend, ContextJob
 from echomq.engine.tasks.retry import Fail, Retry
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    R = TypeVar("R", default=None)
-else:  # Type variables have no defaults before Python 3.13. `BatchItem.__class_getitem__` supplies the None.
-    from typing import TypeVar
-
-    R = TypeVar("R")
-
-
-T = TypeVar("T")
-
 BATCH_OPTIONS: Final = ("max_size", "max_wait", "per_lane")
 
 ITEM_PARAMETER: Final = "value"
 """The name of a job's argument in its payload, whatever the function calls its list."""
 
 
-class BatchItem(Generic[T, R]):
+class BatchItem[T, R = None]:
     """One job of a batch. `T` is the type that callers enqueue, and `R` the type of the result, None by default.
 
     The methods only record an outcome, and a later call replaces an earlier one. The worker stores the outcomes when
@@ -51,11 +39,6 @@ class BatchItem(Generic[T, R]):
     value: T
 
     __slots__ = ("_context", "error", "is_completed", "result", "value")
-
-    if not TYPE_CHECKING:
-
-        def __class_getitem__(cls, types):
-            return super().__class_getitem__(types if isinstance(types, tuple) else (types, None))
 
     def __init__(self, value: T, context: Context | None = None) -> None:
         self.value = value

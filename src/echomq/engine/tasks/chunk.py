@@ -60,5 +60,5 @@ def _to_json(value: Any) -> object:
         return [_to_json(item) for item in value]
     try:
         return _to_json(value.model_dump() if is_pydantic_model(type(value)) else to_builtins(value, enc_hook=str))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return str(value)

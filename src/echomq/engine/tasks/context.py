@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from types import UnionType
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, cast, overload
 from uuid import UUID, uuid5
 
 import msgspec
@@ -35,17 +35,9 @@ from echomq.protocol.keys import is_lane_name
 from echomq.protocol.output.records import LOG, check_chunk_type
 from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_signal_name, check_step_name
 
-P = ParamSpec("P")
-T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 if TYPE_CHECKING:
-    import typing_extensions
-
     from echomq.engine.tasks.progress import ProgressReports
-
-    V = typing_extensions.TypeVar("V", default=Any)  # `typing` only has defaults from Python 3.13.
-else:
-    V = TypeVar("V")
 
 # The namespace of `Context.idempotency_key`. Changing it would change the keys of jobs that are in progress.
 _KEY_NAMESPACE: Final = UUID("6f1c3a52-0d7e-4b8a-9c35-e2a4b7d91f60")
@@ -450,7 +442,7 @@ class Context:
         """The latest checkpoint of this or an earlier attempt as decoded JSON, or None if there is none."""
         return self._job.checkpoint
 
-    def get(self, resource_type: type[T]) -> T:
+    def get[T](self, resource_type: type[T]) -> T:
         """Return an object yielded by one of the app's lifespans.
 
         Args:
@@ -593,7 +585,7 @@ class Context:
         return runner(self._job)
 
     @blocking_wait
-    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def step[**P, T](self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function and store its result with the job. Later attempts get that result without calling it.
 
         The step that is in progress when a worker crashes runs again. A finished step also runs again if a failure of
@@ -622,12 +614,12 @@ class Context:
         return cast("T", self._backend.steps(self._job).step(name, _bind(function, args, kwargs), self._step_options))
 
     @overload
-    async def astep(
+    async def astep[**P, T](
         self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T: ...
     @overload
-    async def astep(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
-    async def astep(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def astep[**P, T](self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def astep[**P, T](self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Asynchronous version of `step`. A function that is not async is called on the event loop."""
         call = _bind(function, args, kwargs)
         return cast("T", await self._backend.asteps(self._job).step(name, call, self._step_options))
@@ -661,7 +653,7 @@ class Context:
         await self._runner_without_undo(self._backend.asteps).sleep(name, *_to_due("duration", duration))
 
     @blocking_wait
-    def wait_for_signal(
+    def wait_for_signal[V = Any](
         self,
         name: str,
         signals: Sequence[str] = (),
@@ -689,7 +681,7 @@ class Context:
             self._runner_without_undo(self._backend.steps).wait_for_signal(name, names, value_type or Any, *due),
         )
 
-    async def await_for_signal(
+    async def await_for_signal[V = Any](
         self,
         name: str,
         signals: Sequence[str] = (),
@@ -705,7 +697,7 @@ class Context:
         )
 
     @blocking_wait
-    def wait_for(self, name: str, workflow: WorkflowLike[T]) -> T:
+    def wait_for[T](self, name: str, workflow: WorkflowLike[T]) -> T:
         """Run a workflow and return its result. The task is suspended as in `sleep`.
 
         Cancelling the job cancels the workflow. If the workflow fails and the task does not catch
@@ -725,12 +717,12 @@ class Context:
         """
         return cast("T", self._runner_without_undo(self._backend.steps).wait_for(name, workflow))
 
-    async def await_for(self, name: str, workflow: WorkflowLike[T]) -> T:
+    async def await_for[T](self, name: str, workflow: WorkflowLike[T]) -> T:
         """Asynchronous version of `wait_for`."""
         return cast("T", await self._runner_without_undo(self._backend.asteps).wait_for(name, workflow))
 
     @shielded_iterator
-    def iterate(
+    def iterate[T](
         self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None, total: int | None = None
     ) -> Iterator[T]:
         """Yield the items that no attempt has finished yet. An item is finished when the loop asks for the next one.
@@ -760,7 +752,7 @@ class Context:
         loop = Loop(name, items, key, _check_total(total), partial(self._backend.update, self._job), is_async=False)
         return cast("Iterator[T]", self._runner_without_undo(self._backend.steps).iterate(loop))
 
-    def aiterate(
+    def aiterate[T](
         self,
         name: str,
         items: Iterable[T] | AsyncIterable[T],

@@ -13,13 +13,12 @@ import logging
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from functools import partial
+from functools import cached_property, partial
 from types import FunctionType, MethodType
 from typing import Any, Final, Literal, TypedDict, cast
 
 from echomq._utils.errors import unknown_option_error
 from echomq._utils.introspection import get_signature, is_async_callable, wraps_async_callable
-from echomq._utils.lazy import cached_attribute
 from echomq._utils.paths import parse_path
 from echomq._utils.redaction import ALL_ARGUMENTS
 from echomq._utils.text import did_you_mean
@@ -168,7 +167,7 @@ class TaskSchema:
         self.types = types
         self._arguments: dict[Encoding, ArgumentCodec] = {}
 
-    @cached_attribute
+    @cached_property
     def signature(self) -> TaskSignature:
         """The function's parameters and return type."""
         try:
@@ -176,13 +175,13 @@ class TaskSchema:
         except (UnresolvedHintError, UnsupportedHintError) as error:
             raise self._invalid_task(error) from error
 
-    @cached_attribute
+    @cached_property
     def results(self) -> ResultCodec:
         """The codec for return values."""
         warn = self.warn if self.is_lenient else None
         return ResultCodec(self._task, self.signature.returns, self._encoding, self.types, warn)
 
-    @cached_attribute
+    @cached_property
     def codec(self) -> ArgumentCodec:
         """The argument codec for the task's own encoding."""
         return self.arguments(self._encoding)
@@ -212,7 +211,7 @@ class TaskSchema:
         """
         try:
             self._check_secrets(self._inspect(allow_undefined=False))
-        except (UnresolvedHintError, UnregisteredTypeError):
+        except UnresolvedHintError, UnregisteredTypeError:
             return False
         except UnsupportedHintError as error:
             raise self._invalid_task(error) from error
@@ -406,7 +405,7 @@ class TaskDefinition:
         """Return whether the definitions differ at most in their queue."""
         return self.by_queue is other.by_queue
 
-    @cached_attribute
+    @cached_property
     def secret_paths(self) -> tuple[str, ...]:
         """Where the values of the parameters that are declared secret can be in the stored arguments."""
         return self.schema.signature.secret_paths
@@ -416,7 +415,7 @@ class TaskDefinition:
         """The name, followed by the aliases."""
         return (self.name, *self.aliases)
 
-    @cached_attribute
+    @cached_property
     def version(self) -> int:
         """The current payload version."""
         return self.upgrades.version

@@ -8,7 +8,7 @@ get an error if they read such an id. The methods here bypass that check with `u
 """
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, Self, TypeVar, assert_never, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self, TypeVar, assert_never, cast
 
 import msgspec
 
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from echomq.protocol.steps.calls import SignalResult
 
 
-R = TypeVar("R")
 _Status_co = TypeVar("_Status_co", covariant=True)
 _Cancel_co = TypeVar("_Cancel_co", covariant=True)
 
@@ -39,7 +38,7 @@ CancelResult = Cancelled | CancelRequested | AlreadyDead | Gone | Locked | Defer
 """The return type of `JobHandle.cancel`."""
 
 
-class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, repr_omit_defaults=True):
+class JobHandle[R](msgspec.Struct, frozen=True, eq=False, gc=False, repr_omit_defaults=True):
     """A reference to an enqueued job, returned by `Task.enqueue`, `Task.handle` and `EchoMQ.handle`.
 
     Handles are equal if they refer to the same job in the same queue. Methods that contact the server can raise
@@ -174,7 +173,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         )
 
     @shielded_iterator
-    def events(self, *, keepalive: Duration | None = None) -> Generator["JobEvent", None, None]:
+    def events(self, *, keepalive: Duration | None = None) -> Generator["JobEvent"]:
         """Stream the job's state changes and progress until it finishes.
 
         The first event is the current status and the last is the final status. Progress reports use pub/sub, so they
@@ -188,12 +187,12 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         """
         return self._require_backend().events(unguarded(self), to_keepalive_ms(keepalive))
 
-    def aevents(self, *, keepalive: Duration | None = None) -> AsyncGenerator["JobEvent", None]:
+    def aevents(self, *, keepalive: Duration | None = None) -> AsyncGenerator["JobEvent"]:
         """Asynchronous version of `events`. The streams of an event loop share one connection."""
         return self._require_backend().aevents(unguarded(self), to_keepalive_ms(keepalive))
 
     @shielded_iterator
-    def output(self, *, after: str | None = None, keepalive: Duration | None = None) -> Generator[Chunk, None, None]:
+    def output(self, *, after: str | None = None, keepalive: Duration | None = None) -> Generator[Chunk]:
         """Yield the chunks from `Context.emit` and `Context.log`, and wait for more until the job has ended.
 
         It reconnects automatically, and also works after the job has ended. Use `contextlib.closing` if you might stop
@@ -211,7 +210,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         """
         return self._require_backend().output(unguarded(self), check_cursor(after), to_keepalive_ms(keepalive))
 
-    def aoutput(self, *, after: str | None = None, keepalive: Duration | None = None) -> AsyncGenerator[Chunk, None]:
+    def aoutput(self, *, after: str | None = None, keepalive: Duration | None = None) -> AsyncGenerator[Chunk]:
         """Asynchronous version of `output`. The readers of an event loop share their connections."""
         return self._require_backend().aoutput(unguarded(self), check_cursor(after), to_keepalive_ms(keepalive))
 
@@ -242,7 +241,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         return self.backend
 
 
-class DeferredHandle(JobHandle[R], frozen=True, eq=False):
+class DeferredHandle[R](JobHandle[R], frozen=True, eq=False):
     """The handle of a job that is sent later, such as at a commit.
 
     The send can reveal that the job has another id, because it duplicates a unique job or its id collided. From then
@@ -291,7 +290,7 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
         self.resolve(JobHandle(job_id, self.definition, is_new=False, backend=self.backend, routed_to=self.routed_to))
 
 
-def unguarded(handle: JobHandle[R]) -> JobHandle[R]:
+def unguarded[R](handle: JobHandle[R]) -> JobHandle[R]:
     """Return a handle that follows the same job, and whose `job_id` can be read even while it is provisional."""
     if isinstance(handle, DeferredHandle):
         return msgspec.structs.replace(handle, is_id_provisional=None)
@@ -322,19 +321,19 @@ class HandleBackend(Protocol):
         """The asyncio client."""
         ...
 
-    def events(self, handle: JobHandle[Any], keepalive_ms: int | None) -> Generator["JobEvent", None, None]:
+    def events(self, handle: JobHandle[Any], keepalive_ms: int | None) -> Generator["JobEvent"]:
         """Stream the job's events."""
         ...
 
-    def aevents(self, handle: JobHandle[Any], keepalive_ms: int | None) -> AsyncGenerator["JobEvent", None]:
+    def aevents(self, handle: JobHandle[Any], keepalive_ms: int | None) -> AsyncGenerator["JobEvent"]:
         """Asynchronous version of `events`."""
         ...
 
-    def output(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> Generator[Chunk, None, None]:
+    def output(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> Generator[Chunk]:
         """Follow the job's output."""
         ...
 
-    def aoutput(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> AsyncGenerator[Chunk, None]:
+    def aoutput(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> AsyncGenerator[Chunk]:
         """Asynchronous version of `output`."""
         ...
 
@@ -344,7 +343,7 @@ def to_keepalive_ms(keepalive: Duration | None) -> int | None:
     return None if keepalive is None else to_ms("keepalive", keepalive, minimum=1)
 
 
-def unwrap_result(handle: JobHandle[R], state: Finished | Failed | Gone | Removed) -> R:
+def unwrap_result[R](handle: JobHandle[R], state: Finished | Failed | Gone | Removed) -> R:
     """Convert a job's terminal state to the return value or exception that `JobHandle.result` documents."""
     definition = handle.definition
     stores_results = definition.result_ttl_ms is not None

@@ -13,7 +13,7 @@ A *lane* is a named part of a queue, such as the jobs of one tenant. A *limiter*
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Final, Generic, TypedDict, TypeVar
+from typing import Any, Final, TypedDict
 from uuid import UUID
 
 import msgspec
@@ -35,8 +35,6 @@ from echomq.protocol.tags import MAX_TAGS, check_tags
 from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.serialization.envelope import NO_TIMEOUT_MS, NodeLink
 from echomq.serialization.values import decode_stored_arguments
-
-R = TypeVar("R")
 
 
 class EnqueueOptions(TypedDict, total=False):
@@ -109,7 +107,7 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
         return self.unique.debounce_ms
 
 
-class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
+class Message[R](msgspec.Struct, frozen=True, gc=False):
     """A validated and serialized call to a task. Create one with `Task.message`.
 
     Attributes:
@@ -193,7 +191,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         return tuple(dict.fromkeys([*render(self.arguments), *self.options.tags]))
 
 
-def with_options(message: Message[R], **changes: object) -> Message[R]:
+def with_options[R](message: Message[R], **changes: object) -> Message[R]:
     """Return a copy with some fields of its `options` replaced."""
     return msgspec.structs.replace(message, options=msgspec.structs.replace(message.options, **changes))
 

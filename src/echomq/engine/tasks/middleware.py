@@ -18,7 +18,7 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -33,9 +33,6 @@ from echomq.engine.tasks.options.on_commit import Deferral, OnCommit, missing_in
 from echomq.errors import EchoMQError, InvalidOptionError, PartialEnqueueError
 from echomq.protocol.ids import JobId
 from echomq.protocol.notices.records import DiscardReason, Subscription
-
-R = TypeVar("R")
-F = TypeVar("F", bound=Callable[..., Any])
 
 _ThreadAdapter = Callable[[Callable[..., Any]], Callable[..., Coroutine[Any, Any, Any]]]
 
@@ -402,7 +399,7 @@ class MiddlewareStack:
             with self.run_send_hooks(self.run_enqueue_hooks(with_ids)[0]):
                 raise
 
-    def run_enqueue_hooks(self, messages: Sequence[Message[R]]) -> tuple[list[Message[R]], Deferral | None]:
+    def run_enqueue_hooks[R](self, messages: Sequence[Message[R]]) -> tuple[list[Message[R]], Deferral | None]:
         """Run `on_enqueue` for messages that already have their ids.
 
         Returns:
@@ -433,7 +430,7 @@ class MiddlewareStack:
         return None
 
     @contextmanager
-    def run_send_hooks(self, messages: Sequence[Message[R]]) -> Iterator[tuple[Sequence[Message[R]], list[JobId]]]:
+    def run_send_hooks[R](self, messages: Sequence[Message[R]]) -> Iterator[tuple[Sequence[Message[R]], list[JobId]]]:
         """Enter the `around_send` hooks for the block in which the caller sends the jobs.
 
         Yields the messages with their final headers, and an empty list. After the send, the caller adds the id that the
@@ -453,7 +450,7 @@ class MiddlewareStack:
                     if requests:
                         for hook in self._send_hooks:
                             stack.enter_context(hook(requests))
-                        final = [*map(_with_headers, messages, [request.headers for request in requests])]
+                        final = [*map(_with_headers, messages, [request.headers for request in requests], strict=False)]
                     is_sending = True
                     yield final, job_ids
                 except BaseException as error:
@@ -528,7 +525,7 @@ class MiddlewareStack:
         ]
 
 
-def accepts_copy(hook: F) -> F:
+def accepts_copy[F: Callable[..., Any]](hook: F) -> F:
     """Mark an outcome hook of echomq's own that can run in the worker process, so that no task process waits for it."""
     vars(hook)[_ACCEPTS_COPY] = True
     return hook
@@ -564,7 +561,7 @@ def _decode_arguments(message: Message[Any]) -> dict[str, Any]:
     return codec.by_name(codec.decode_known(message.arguments, message.open_names))
 
 
-def _with_headers(message: Message[R], headers: dict[str, str]) -> Message[R]:
+def _with_headers[R](message: Message[R], headers: dict[str, str]) -> Message[R]:
     if headers == (message.options.headers or {}):
         return message
     return msgspec.structs.replace(message, options=resolve_options(message.options, {"headers": headers}))

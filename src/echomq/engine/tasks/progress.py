@@ -103,7 +103,7 @@ def decode_progress_data(report: str | bytes | None, types: TypeRegistry) -> Any
         return None
     try:
         return decode_unchecked(msgspec.json.encode(value), types)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return value
 
 

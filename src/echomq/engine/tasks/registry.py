@@ -10,7 +10,7 @@ import importlib
 import pkgutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -84,12 +84,7 @@ class RegisteredTask(Protocol):
         ...
 
 
-if TYPE_CHECKING:
-    import typing_extensions  # `typing` only has defaults from Python 3.13.
-
-    Task_co = typing_extensions.TypeVar("Task_co", bound=RegisteredTask, covariant=True, default=RegisteredTask)
-else:
-    Task_co = TypeVar("Task_co", bound=RegisteredTask, covariant=True)
+Task_co = TypeVar("Task_co", bound=RegisteredTask, covariant=True, default=RegisteredTask)
 
 
 class TaskRegistry(Generic[Task_co]):

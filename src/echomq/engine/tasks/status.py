@@ -292,7 +292,7 @@ def parse_progress(report: str | bytes | None) -> Progress:
     """Decode a progress report. Other clients can store anything there, so unrecognized content is ignored."""
     try:
         fields: object = None if report is None else msgspec.json.decode(report)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return Progress()
     if not isinstance(fields, dict):
         return Progress()

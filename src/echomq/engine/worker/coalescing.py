@@ -4,13 +4,9 @@ import asyncio
 import contextvars
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Generic, TypeVar
-
-Item = TypeVar("Item")
-T = TypeVar("T")
 
 
-class CoalescedRequest(ABC, Generic[Item, T]):
+class CoalescedRequest[Item, T](ABC):
     """Sends one request for all items that are added in the same event loop iteration."""
 
     def __init__(self) -> None:

@@ -25,7 +25,7 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, ParamSpec, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, Protocol, Self
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -74,13 +74,9 @@ if TYPE_CHECKING:  # The supervisor imports this module, but runs no jobs.
     from echomq.protocol.queries.records import StoredJob
 
 
-A = TypeVar("A", bound="Attachment")
-P = ParamSpec("P")
-T = TypeVar("T")
-
 _MAX_RECENTLY_SCHEDULED: Final = 1_000
 SHUTDOWN: Final = StopReason(Event.RELEASE, "the worker is shutting down")
-_START, _INACTIVE = Event.START, RecordState.INACTIVE  # Looking up an enum member is slow in Python 3.11.
+_START, _INACTIVE = Event.START, RecordState.INACTIVE  # A global is faster to look up than a member.
 
 
 class JobProcess(Protocol):
@@ -577,7 +573,7 @@ class ActiveJob(AttemptState):
         """Whether the worker is still renewing the job's lease. That has ended by the time its hooks run."""
         return not self.is_resolved and self.lease.lost_reason is None
 
-    def find(self, kind: type[A]) -> A | None:
+    def find[A: "Attachment"](self, kind: type[A]) -> A | None:
         """Return the attachment of a class, if the job has one."""
         for attachment in self.attachments:
             if isinstance(attachment, kind):
@@ -916,13 +912,15 @@ class QueueResources(msgspec.Struct):
     recently_scheduled: deque[JobId] = msgspec.field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))
     """Jobs that this worker just retried or deferred, kept for cancellations that race with the acknowledgement."""
 
-    def run(
+    def run[**P, T](
         self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Awaitable[T]:
         """Build a protocol call with this queue's keys, and run it."""
         return self.runner.run(build(self.keys, *args, **kwargs))
 
-    def run_sync(self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def run_sync[**P, T](
+        self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Synchronous version of `run`, for threads."""
         return self.sync_runner.run(build(self.keys, *args, **kwargs))
 
@@ -952,7 +950,7 @@ def current_job() -> JobId | None:
 class JobExecutor(ThreadPoolExecutor):
     """The default executor of a worker process's event loop, which records the calls of each job in `thread_calls`."""
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Call a function in a thread."""
         future = super().submit(fn, *args, **kwargs)
         if (job := CURRENT_JOB.get()) is not None:

@@ -22,7 +22,7 @@ from collections.abc import Iterable, Sequence
 from contextvars import copy_context
 from functools import partial
 from time import strftime  # noqa: TID251 - reads no clock
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from echomq._utils import redaction
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -55,8 +55,6 @@ from echomq.errors import CANCELLED, EXPIRED, ending_detail
 from echomq.protocol import Completed, Dead, Scheduled
 from echomq.protocol.ack.records import Delayed, Released
 
-T = TypeVar("T")
-
 _PIPE_BUF: Final[int] = getattr(select, "PIPE_BUF", 512)  # Windows does not define it.
 
 LOG: Final = logging.getLogger("echomq.worker")
@@ -75,7 +73,7 @@ _MAX_LINE_LENGTH: Final = 2_000
 _MAX_TRACEBACK_LINES: Final = 500
 
 
-def redact_in_job(value: T) -> T:
+def redact_in_job[T](value: T) -> T:
     """Return what may be shown of something that the running job, if there is one, has logged."""
     return redact(value) if (job := CURRENT_JOB.get()) is None else job.redactor.hide(value)
 

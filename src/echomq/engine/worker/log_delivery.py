@@ -366,7 +366,7 @@ def _filter(filters: list[Any], record: logging.LogRecord) -> logging.LogRecord 
     filterer = logging.Filterer()
     filterer.filters = filters
     result: object = filterer.filter(record)
-    if isinstance(result, logging.LogRecord):  # Since Python 3.12, a filter can replace the record.
+    if isinstance(result, logging.LogRecord):  # A filter can replace the record.
         return result
     return record if result else None
 

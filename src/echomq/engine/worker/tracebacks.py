@@ -12,7 +12,6 @@ import contextlib
 import gc
 import os
 import re
-import sys
 import traceback
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
@@ -166,13 +165,10 @@ def clear_locals(errors: list[BaseException]) -> None:
         while trace is not None:
             frame, trace = trace.tb_frame, trace.tb_next
             # A frame also keeps its callers alive, so clear those too. Only clear frames whose call has ended, which
-            # are the only frames that the garbage collector tracks. `traceback.clear_frames` lacks this check, and
-            # before Python 3.13 it closes a suspended coroutine.
+            # are the only frames that the garbage collector tracks. `traceback.clear_frames` lacks this check.
             while frame is not None and id(frame) not in seen and gc.is_tracked(frame):
                 seen[id(frame)], caller = frame, frame.f_back
                 frame.clear()
-                if sys.version_info < (3, 13):
-                    frame.f_locals  # noqa: B018 - refreshes the copy that is left if an error tracker has read them
                 frame = caller
     seen.clear()
     errors.clear()

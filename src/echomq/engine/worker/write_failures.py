@@ -13,13 +13,13 @@ The worker may never repeat a failed write, as when another worker empties the q
 """
 
 import asyncio
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.errors import UnconfirmedError, describe_cause
 from echomq.errors import DurabilityError, EchoMQError, ServerError
 
-WriteKind: TypeAlias = Literal["claims", "job starts", "lease renewals", "acknowledgements", "test writes"]
+type WriteKind = Literal["claims", "job starts", "lease renewals", "acknowledgements", "test writes"]
 
 _MAX_FAILING_MS: Final = 20_000
 """Every process follows a failover within this time, so failures that last longer have another cause."""

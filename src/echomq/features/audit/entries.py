@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from datetime import datetime
-from typing import Annotated, Final, Literal, Self, TypeVar
+from typing import Annotated, Final, Literal, Self
 
 import msgspec
 from msgspec import Struct
@@ -35,8 +35,6 @@ from echomq.protocol import (
     NotScheduled,
     ScheduleGone,
 )
-
-T = TypeVar("T")
 
 MAX_ENTRIES: Final = 1_000
 MAX_TARGET_FIELDS: Final = 12
@@ -127,7 +125,7 @@ class Actor(Struct, frozen=True):
         """Return the user who runs this process."""
         try:
             user = getpass.getuser()
-        except (OSError, KeyError):  # A container can run under a user id that has no name.
+        except OSError, KeyError:  # A container can run under a user id that has no name.
             user = None
         return cls(source, user, socket.gethostname())
 
@@ -163,7 +161,7 @@ def outside_action() -> AbstractContextManager[None]:
 
 
 @contextmanager
-def _set_variable(variable: ContextVar[T], value: T) -> Iterator[None]:
+def _set_variable[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     previous = variable.set(value)
     try:
         yield

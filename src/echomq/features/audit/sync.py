@@ -10,7 +10,7 @@ import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -35,8 +35,6 @@ from echomq.features.audit.entries import (
 )
 from echomq.protocol.monitoring.calls import append_audit, read_audit
 from echomq.serialization.encryption import NO_KEYS, NO_OWNER, Keyring
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _STORE_TIMEOUT_S: Final = 2.0
 
@@ -120,7 +118,7 @@ def decrypt_entry(keyring: Keyring, entry: AuditEntry) -> AuditEntry:
     return msgspec.structs.replace(entry, target=redact(target), message=redact(message))
 
 
-def audited(name: str, *, routine: bool = False, deletes: str | None = None) -> Callable[[F], F]:
+def audited[F: Callable[..., Any]](name: str, *, routine: bool = False, deletes: str | None = None) -> Callable[[F], F]:
     """Record the calls of a queue client's method, with the queue and the arguments as the target.
 
     Args:

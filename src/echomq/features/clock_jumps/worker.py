@@ -16,7 +16,7 @@ One worker is elected *leader*, and makes the regular checks. The other workers 
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from echomq._utils.text import pluralize
 from echomq.engine.session.server_clock import ServerClock
@@ -29,8 +29,6 @@ from echomq.protocol.clock.calls import CLOCK_TOLERANCE_MS, ClockState, check_cl
 from echomq.protocol.monitoring.calls import describe_jump, find_jump_mark, mark_jump
 from echomq.protocol.schedules.calls import list_schedules, rewind_schedule
 from echomq.protocol.schedules.records import ScheduleCursor, StoredSchedule
-
-CursorT = TypeVar("CursorT")
 
 # The leader scans one batch of stored times on every 4th call of `sweep`. For a *plain* queue, which has no data of
 # optional features such as schedules, it does so on every 20th call.
@@ -112,7 +110,7 @@ def find_earlier_run(schedule: StoredSchedule, now_ms: int) -> int | None:
     return tick if tick is not None and tick + CLOCK_TOLERANCE_MS < schedule.next_at_ms else None
 
 
-class _Scan(Generic[CursorT]):
+class _Scan[CursorT]:
     """Walks through a queue's stored times or schedules, and brings forward those that are too far away.
 
     Normally, each trigger of `service` examines one batch. After a jump, or once a batch has contained a wrong time,

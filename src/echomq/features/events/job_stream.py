@@ -110,7 +110,7 @@ def stream_events(
     handle: JobHandle[Any],
     read_phase: Callable[[JobHandle[Any]], object],
     keepalive_ms: int | None,
-) -> Generator[JobEvent, None, None]:
+) -> Generator[JobEvent]:
     """Yield a job's state changes and progress updates until it finishes.
 
     `read_phase` is a cheap poll whose result changes with the job's state. Reading the status transfers the payload, so
@@ -139,7 +139,7 @@ async def astream_events(
     handle: JobHandle[Any],
     read_phase: Callable[[JobHandle[Any]], Awaitable[object]],
     keepalive_ms: int | None,
-) -> AsyncGenerator[JobEvent, None]:
+) -> AsyncGenerator[JobEvent]:
     """Asynchronous version of `stream_events`."""
     buffer, stream = _EventBuffer(keys.queue, handle), StreamState(keepalive_ms)
     waiter = await session.aresult_waiter(keys)

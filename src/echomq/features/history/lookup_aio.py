@@ -8,7 +8,7 @@ leaves only a short record, called a *tombstone*. A lookup tries each of these p
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.errors import EchoMQError, InvalidOptionError
@@ -27,8 +27,6 @@ from echomq.protocol.results.calls import get_result, read_history
 from echomq.protocol.results.records import HistoryBatches
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.serialization.history import decode_completions
-
-T = TypeVar("T")
 
 
 class AsyncHistory:
@@ -140,7 +138,7 @@ class AsyncJobSearch:
             shards = [keys for keys, page in pages if page.before is not None]
         return None
 
-    async def ask(
+    async def ask[T](
         self, shards: Sequence[QueueKeys], build: Callable[[QueueKeys], Call[T]]
     ) -> list[tuple[QueueKeys, T]]:
         """Return the verdicts of the shards that answer. Raise if all of them are unavailable."""

@@ -9,7 +9,7 @@ leaves only a short record, called a *tombstone*. A lookup tries each of these p
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.errors import EchoMQError, InvalidOptionError
@@ -28,8 +28,6 @@ from echomq.protocol.results.calls import get_result, read_history
 from echomq.protocol.results.records import HistoryBatches
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.serialization.history import decode_completions
-
-T = TypeVar("T")
 
 
 class History:
@@ -141,7 +139,7 @@ class SyncJobSearch:
             shards = [keys for keys, page in pages if page.before is not None]
         return None
 
-    def ask(self, shards: Sequence[QueueKeys], build: Callable[[QueueKeys], Call[T]]) -> list[tuple[QueueKeys, T]]:
+    def ask[T](self, shards: Sequence[QueueKeys], build: Callable[[QueueKeys], Call[T]]) -> list[tuple[QueueKeys, T]]:
         """Return the verdicts of the shards that answer. Raise if all of them are unavailable."""
         verdicts = self._runner.run_all([build(keys) for keys in shards]) if shards else []
         errors = [each for each in verdicts if isinstance(each, EchoMQError)]

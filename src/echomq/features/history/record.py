@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
 from hashlib import blake2b
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -46,8 +46,6 @@ from echomq.serialization.history import (
 )
 from echomq.serialization.secrets import redactor_for
 from echomq.serialization.values import decode_stored_arguments
-
-T = TypeVar("T")
 
 # Caps the `earlier-attempts` header, because Django's task results have a list item for each attempt.
 _MAX_EARLIER_ATTEMPTS: Final = 1_000_000
@@ -366,7 +364,7 @@ def _group_key(task: str | None, line: str) -> str:
     return blake2b(identity.encode(), digest_size=6).hexdigest()
 
 
-def _read_arguments(
+def _read_arguments[T](
     payload: bytes | None, read: Callable[[bytes | msgspec.Raw, Encoding], T], *, max_bytes: int | None = None
 ) -> T | None:
     with suppress(DecodeError, msgspec.MsgspecError, ValueError, RecursionError):
@@ -425,5 +423,5 @@ def _enqueued_at(job_id: JobId) -> datetime | None:
 def _from_unix_seconds(unix_s: float) -> datetime | None:
     try:
         return _EPOCH + timedelta(seconds=unix_s)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return None

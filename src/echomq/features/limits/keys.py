@@ -145,7 +145,7 @@ class KeySchema(msgspec.Struct, frozen=True, kw_only=True):
         try:
             envelope, encoding = decode_envelope(payload)
             arguments = decode_stored_arguments(envelope.arguments(encoding, max_bytes=MAX_DISPLAYED_BYTES), encoding)
-        except (DecodeError, msgspec.MsgspecError, ValueError, RecursionError):
+        except DecodeError, msgspec.MsgspecError, ValueError, RecursionError:
             return None
         paths = {path: tuple(path.split(".")) for path, _ in self.parts}
         if any(get_path(arguments, path, msgspec.UNSET) is msgspec.UNSET for path in paths.values()):

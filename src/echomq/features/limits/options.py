@@ -245,7 +245,7 @@ class DeclaredLimits(Struct, frozen=True):
         try:
             fields = json.loads(stored)
             return cls.from_options(fields["queue"], fields["lanes"])
-        except (ValidationError, ValueError, LookupError, TypeError, AttributeError):
+        except ValidationError, ValueError, LookupError, TypeError, AttributeError:
             return None
 
     def changes_since(self, previous: Self | None) -> tuple[LimitChanges, dict[str, LimitChanges]]:

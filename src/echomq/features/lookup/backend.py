@@ -47,7 +47,7 @@ class LookupBackend:
         """Allow a durable step to return and store such a handle."""
         types.add(LookupHandle, name="echomq.job_by_id", encode=lambda job: str(job.job_id), decode=self.handle)
 
-    def events(self, handle: JobHandle[Any], keepalive_ms: int | None) -> Generator[JobEvent, None, None]:
+    def events(self, handle: JobHandle[Any], keepalive_ms: int | None) -> Generator[JobEvent]:
         """Stream the events of the job or workflow."""
         if isinstance(target := self.sync.find(handle), JobHandle):
             yield from self._targets.events(target, keepalive_ms)
@@ -56,7 +56,7 @@ class LookupBackend:
         else:
             yield JobChanged(JobStatus(job_id=handle.job_id, state=JobState.ABSENT))
 
-    async def aevents(self, handle: JobHandle[Any], keepalive_ms: int | None) -> AsyncGenerator[JobEvent, None]:
+    async def aevents(self, handle: JobHandle[Any], keepalive_ms: int | None) -> AsyncGenerator[JobEvent]:
         """Asynchronous version of `events`."""
         if isinstance(target := await self.aio.find(handle), JobHandle):
             events = self._targets.aevents(target, keepalive_ms)
@@ -69,16 +69,14 @@ class LookupBackend:
             async for event in events:
                 yield event
 
-    def output(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> Generator[Chunk, None, None]:
+    def output(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> Generator[Chunk]:
         """Follow the output of the job, or of the workflow's last node. A job that does not exist has none."""
         if isinstance(target := self.sync.find(handle), JobHandle):
             yield from self._targets.output(target, cursor, keepalive_ms)
         elif target is not None:
             yield from target.backend.output(target, cursor, keepalive_ms)
 
-    async def aoutput(
-        self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None
-    ) -> AsyncGenerator[Chunk, None]:
+    async def aoutput(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> AsyncGenerator[Chunk]:
         """Asynchronous version of `output`."""
         if isinstance(target := await self.aio.find(handle), JobHandle):
             chunks = self._targets.aoutput(target, cursor, keepalive_ms)

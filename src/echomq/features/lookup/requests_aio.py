@@ -129,9 +129,7 @@ class AsyncLookupRequests:
             return await self._backend.aio.signal(target, name, value, key, on_commit)
         return Gone(handle.job_id)
 
-    async def poll_events(
-        self, workflow: WorkflowHandle[Any], keepalive_ms: int | None
-    ) -> AsyncGenerator[JobEvent, None]:
+    async def poll_events(self, workflow: WorkflowHandle[Any], keepalive_ms: int | None) -> AsyncGenerator[JobEvent]:
         """Yield the events of a workflow, which publishes no progress."""
         stream = StreamState(keepalive_ms)
         while True:

@@ -128,7 +128,7 @@ class SyncLookupRequests:
             return self._backend.sync.signal(target, name, value, key, on_commit)
         return Gone(handle.job_id)
 
-    def poll_events(self, workflow: WorkflowHandle[Any], keepalive_ms: int | None) -> Generator[JobEvent, None]:
+    def poll_events(self, workflow: WorkflowHandle[Any], keepalive_ms: int | None) -> Generator[JobEvent]:
         """Yield the events of a workflow, which publishes no progress."""
         stream = StreamState(keepalive_ms)
         while True:

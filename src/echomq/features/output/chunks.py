@@ -32,5 +32,5 @@ def decode_chunk_value(data: bytes, types: TypeRegistry) -> Any:
     check_decrypted(None, data, "output")
     try:
         return decode_unchecked(data, types)
-    except (ValueError, MsgspecError, RecursionError):
+    except ValueError, MsgspecError, RecursionError:
         raise DecodeError(None, "it is not valid JSON", kind="output") from None

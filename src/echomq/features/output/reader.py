@@ -31,9 +31,7 @@ _SUBSCRIBED_POLL_INTERVAL_S: Final = 5.0
 _SUBSCRIBING: Final[set[asyncio.Task[Any]]] = set()
 
 
-def follow_output(
-    sessions: SessionManager, reader: SyncOutputReader, keepalive_ms: int | None
-) -> Generator[Chunk, None, None]:
+def follow_output(sessions: SessionManager, reader: SyncOutputReader, keepalive_ms: int | None) -> Generator[Chunk]:
     """Yield a job's chunks until it has ended."""
     keepalive = IdleTimer(keepalive_ms)
     pubsub: SyncPubSub | None = None
@@ -71,7 +69,7 @@ def follow_output(
 
 async def afollow_output(
     sessions: SessionManager, reader: AsyncOutputReader, keepalive_ms: int | None
-) -> AsyncGenerator[Chunk, None]:
+) -> AsyncGenerator[Chunk]:
     """Asynchronous version of `follow_output`."""
     keepalive = IdleTimer(keepalive_ms)
     with closing(_Listener(sessions)) as listener:

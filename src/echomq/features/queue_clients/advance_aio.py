@@ -15,7 +15,7 @@ This is called *advancing* a queue. Workers do it, and so does a client that has
 import logging
 from collections.abc import Sequence
 from itertools import count
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.errors import EchoMQError, InvalidNameError
@@ -23,8 +23,6 @@ from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.workflows.calls import deliver, pump, sweep_workflows
 from echomq.protocol.workflows.records import FlowsAdvanced, InstructionBatch
-
-T = TypeVar("T")
 
 _SWEEP_BATCH_SIZE: Final = 100
 
@@ -34,11 +32,11 @@ _log: Final = logging.getLogger("echomq.workflows")
 class AsyncCallSender(Protocol):
     """A runner, or the bare connections on which the memory budget is applied."""
 
-    async def run(self, call: Call[T]) -> T:
+    async def run[T](self, call: Call[T]) -> T:
         """Run a call and return its verdict."""
         ...
 
-    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    async def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls and return a verdict or an exception for each, in order."""
         ...
 

@@ -7,7 +7,7 @@ operations such as claiming a job, which have no meaning across shards.
 
 from collections.abc import Sequence
 from copy import copy
-from typing import Self, TypeVar
+from typing import Self
 
 from echomq._utils.validation import check_number
 from echomq.engine.session.runner_aio import AsyncCallRunner
@@ -60,15 +60,12 @@ class AsyncQueueBase:
         return [pin(self, [keys]) for keys in await self._router.list_keys()]
 
 
-C = TypeVar("C", bound=AsyncQueueBase)
-
-
 def router_of(client: AsyncQueueBase) -> AsyncQueueRouter:
     """Return a client's router, which echomq's other modules need but which is not public API."""
     return client._router  # noqa: SLF001 - hidden from users, not from this module
 
 
-def pin(client: C, shards: Sequence[QueueKeys]) -> C:
+def pin[C: AsyncQueueBase](client: C, shards: Sequence[QueueKeys]) -> C:
     """Return a copy of a client that addresses these shards without checking their count."""
     pinned = copy(client)
     pinned._router = router_of(client).pin(shards)  # noqa: SLF001

@@ -12,7 +12,7 @@ queue, usually for one tenant. A *durable step* is a part of a task whose result
 import math
 from collections.abc import Callable, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, TypeVar, Unpack
+from typing import TYPE_CHECKING, Final, Unpack
 
 from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
 from echomq.engine.tasks.options.naming import check_task_name
@@ -81,7 +81,6 @@ if TYPE_CHECKING:
     from echomq.features.limits.keys import PausedKey, PausedKeyPage
     from echomq.features.limits.pauses_sync import SyncKeyPauses
 
-T = TypeVar("T")
 
 # A signal or cancellation for a job that was rerun goes to its copy, which may have been rerun too. This limits how
 # many copies are followed, as in `find_last_copy.lua`.
@@ -554,7 +553,7 @@ class Jobs(SyncEnqueuer):
             self._runner.run(unregister_queue(keys))
         return Obliterated()
 
-    def _search(
+    def _search[T](
         self, job_ids: Sequence[JobId | str], query: Callable[[QueueKeys, Sequence[JobId]], list[T]]
     ) -> list[T]:
         """Query one shard after another for the jobs that are still missing, and return the verdicts in order."""

@@ -8,7 +8,7 @@ import dataclasses
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import tzinfo
-from typing import Any, Final, TypedDict, TypeVar, Unpack, cast
+from typing import Any, Final, TypedDict, Unpack, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -31,8 +31,6 @@ from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
 from echomq.serialization.encryption import NO_KEYS
 from echomq.serialization.envelope import mark_scheduled
-
-T = TypeVar("T", bound=Task[..., Any] | Callable[..., Any])
 
 _MAX_SOURCE_LENGTH: Final = 128
 _JOB_OPTIONS: Final = frozenset({"lane", "headers", "tags", "expires_in"})
@@ -234,7 +232,7 @@ class ScheduleDecorator:
         self._trigger = trigger
         self._options = cast("ScheduleOptions", options)
 
-    def __call__(self, target: T, /) -> T:
+    def __call__[T: Task[..., Any] | Callable[..., Any]](self, target: T, /) -> T:
         """Declare the schedule and return the task.
 
         An undecorated function becomes a task with default options, but type checkers still see a function. Add

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
 from itertools import product
-from typing import Concatenate, ParamSpec, Self, TypeVar
+from typing import Concatenate, Self
 
 from echomq._utils.errors import WrongTypeError
 from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
@@ -26,9 +26,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, LaneName, QueueKeys
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import PIPELINE_SIZE, select_batch_error
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 Probe = Callable[[QueueKeys], Call[object]]
 """Builds a call whose verdict tells whether a shard has what the caller is looking for."""
@@ -154,19 +151,19 @@ class AsyncQueueRouter:
             raise failure
         return likely
 
-    def validate(self, build_call: Callable[[QueueKeys], Call[T]]) -> None:
+    def validate[T](self, build_call: Callable[[QueueKeys], Call[T]]) -> None:
         """Build a call before the shard count is requested, so that invalid arguments are reported without I/O."""
         if self.known_layout() is None:
             build_call(self.keys)
 
-    async def run_on_only_shard(
+    async def run_on_only_shard[**P, T](
         self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Build a call with the keys of the only shard, and run it."""
         self.validate(lambda keys: build(keys, *args, **kwargs))
         return await self.runner.run(build(await self.only_shard(), *args, **kwargs))
 
-    async def run_for_job(
+    async def run_for_job[**P, T](
         self,
         build: Callable[Concatenate[QueueKeys, JobId, P], Call[T]],
         job_id: JobId | str,
@@ -179,21 +176,21 @@ class AsyncQueueRouter:
         self.validate(lambda keys: build(keys, parsed, *args, **kwargs))
         return await self.runner.run(build(await self.locate_job(parsed), parsed, *args, **kwargs))
 
-    async def run_for_lane(self, lane: LaneName, build_call: Callable[[QueueKeys], Call[T]]) -> T:
+    async def run_for_lane[T](self, lane: LaneName, build_call: Callable[[QueueKeys], Call[T]]) -> T:
         """Build a call with the keys of the lane's shard, and run it."""
         self.validate(build_call)
         return await self.runner.run(build_call(await self.lane_shard(lane)))
 
-    async def run_on_shards(self, build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
+    async def run_on_shards[T](self, build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
         """Run a call on every shard. If one fails, the others still get theirs before the error is raised."""
         self.validate(build_call)
         return await self.run_all([*map(build_call, await self.list_keys())], pipeline_size=MAX_SHARDS)
 
-    async def run_all(self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE) -> list[T]:
+    async def run_all[T](self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE) -> list[T]:
         """Return the verdicts in order, or raise the first error."""
         return await run_or_raise(self.runner, calls, pipeline_size=pipeline_size)
 
-    async def run_until_failure(
+    async def run_until_failure[T](
         self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE
     ) -> list[T | EchoMQError]:
         """Return a verdict or an error per call. After a failed round trip, the unsent calls get the same error."""

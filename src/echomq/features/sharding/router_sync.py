@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
 from itertools import product
-from typing import Concatenate, ParamSpec, Self, TypeVar
+from typing import Concatenate, Self
 
 from echomq._utils.errors import WrongTypeError
 from echomq.engine.session.runner_sync import SyncCallRunner, run_or_raise
@@ -27,9 +27,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, LaneName, QueueKeys
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import PIPELINE_SIZE, select_batch_error
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 Probe = Callable[[QueueKeys], Call[object]]
 """Builds a call whose verdict tells whether a shard has what the caller is looking for."""
@@ -155,19 +152,19 @@ class SyncQueueRouter:
             raise failure
         return likely
 
-    def validate(self, build_call: Callable[[QueueKeys], Call[T]]) -> None:
+    def validate[T](self, build_call: Callable[[QueueKeys], Call[T]]) -> None:
         """Build a call before the shard count is requested, so that invalid arguments are reported without I/O."""
         if self.known_layout() is None:
             build_call(self.keys)
 
-    def run_on_only_shard(
+    def run_on_only_shard[**P, T](
         self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Build a call with the keys of the only shard, and run it."""
         self.validate(lambda keys: build(keys, *args, **kwargs))
         return self.runner.run(build(self.only_shard(), *args, **kwargs))
 
-    def run_for_job(
+    def run_for_job[**P, T](
         self,
         build: Callable[Concatenate[QueueKeys, JobId, P], Call[T]],
         job_id: JobId | str,
@@ -180,21 +177,21 @@ class SyncQueueRouter:
         self.validate(lambda keys: build(keys, parsed, *args, **kwargs))
         return self.runner.run(build(self.locate_job(parsed), parsed, *args, **kwargs))
 
-    def run_for_lane(self, lane: LaneName, build_call: Callable[[QueueKeys], Call[T]]) -> T:
+    def run_for_lane[T](self, lane: LaneName, build_call: Callable[[QueueKeys], Call[T]]) -> T:
         """Build a call with the keys of the lane's shard, and run it."""
         self.validate(build_call)
         return self.runner.run(build_call(self.lane_shard(lane)))
 
-    def run_on_shards(self, build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
+    def run_on_shards[T](self, build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
         """Run a call on every shard. If one fails, the others still get theirs before the error is raised."""
         self.validate(build_call)
         return self.run_all([*map(build_call, self.list_keys())], pipeline_size=MAX_SHARDS)
 
-    def run_all(self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE) -> list[T]:
+    def run_all[T](self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE) -> list[T]:
         """Return the verdicts in order, or raise the first error."""
         return run_or_raise(self.runner, calls, pipeline_size=pipeline_size)
 
-    def run_until_failure(
+    def run_until_failure[T](
         self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE
     ) -> list[T | EchoMQError]:
         """Return a verdict or an error per call. After a failed round trip, the unsent calls get the same error."""

@@ -89,7 +89,7 @@ class FailedCalls(Struct):
         """Decode the result of `encode`. Never raises."""
         try:
             return msgspec.json.decode(encoded, type=cls)
-        except (ValueError, msgspec.MsgspecError, RecursionError):
+        except ValueError, msgspec.MsgspecError, RecursionError:
             return cls(error=_StoredException(message="the stored exception is corrupt"))
 
     def encode(self) -> bytes:

@@ -8,19 +8,18 @@ Only type checkers import this module.
 """
 
 from collections.abc import Generator, Sequence
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from echomq.features.workflows.builder import Workflow
 
-T = TypeVar("T")
 A_contra = TypeVar("A_contra", contravariant=True)
 B_contra = TypeVar("B_contra", contravariant=True)
 C_contra = TypeVar("C_contra", contravariant=True)
 D_contra = TypeVar("D_contra", contravariant=True)
 
-_Container: TypeAlias = list[Any] | tuple[Any, ...] | set[Any] | frozenset[Any] | dict[Any, Any]
+type _Container = list[Any] | tuple[Any, ...] | set[Any] | frozenset[Any] | dict[Any, Any]
 
-Input: TypeAlias = T | Workflow[T | _Container] | list[Any] | Sequence[Workflow[Any]] | Generator[Any, Any, Any]
+type Input[T] = T | Workflow[T | _Container] | list[Any] | Sequence[Workflow[Any]] | Generator[Any, Any, Any]
 """What `node` accepts for a parameter of type `T`: a value, a workflow that returns one, or the members of a group.
 
 A result that is a container is left to the check at run time, because a worker converts it. For example, the list that
@@ -28,7 +27,7 @@ a group returns may fill a parameter of type `tuple[int, str]`. Any list is acce
 would otherwise reject a correct `[1, 2]` for a `list[float]`. So is any generator, whose items `node` collects.
 """
 
-More: TypeAlias = tuple[Any, ...]
+type More = tuple[Any, ...]
 """Further positional arguments, which are not checked."""
 
 

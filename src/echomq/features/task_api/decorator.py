@@ -8,7 +8,7 @@ is a named part of a queue, such as the jobs of one tenant. A *lease* is the tim
 
 from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import replace
-from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import Any, Concatenate, Unpack, cast, overload
 
 from echomq._utils.validation import Duration
 from echomq.engine.tasks.batch import BATCH_OPTIONS, BatchItem, BatchPolicy
@@ -16,12 +16,6 @@ from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.definition import TaskOptions, check_options, define_task
 from echomq.features.task_api.registry import MutableTaskRegistry
 from echomq.features.task_api.task import TaskBackend, TaskFunction
-
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
-CallR = TypeVar("CallR")
-G = TypeVar("G", bound=AsyncIterator[object])
 
 
 class TaskDecorator:
@@ -95,39 +89,41 @@ class TaskDecorator:
 
     # A first parameter of type `object` or `Any` would be mistaken for a Context, so leave these arguments untyped.
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[Concatenate[object, P], Coroutine[Any, Any, R]], /
     ) -> TaskFunction[..., R, ..., Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(self, function: Callable[Concatenate[object, P], G], /) -> TaskFunction[..., None, ..., G]: ...
+    def __call__[**P, G: AsyncIterator[object]](
+        self, function: Callable[Concatenate[object, P], G], /
+    ) -> TaskFunction[..., None, ..., G]: ...
     @overload
-    def __call__(  # type: ignore[overload-overlap]
+    def __call__[**P, R](  # type: ignore[overload-overlap]
         self, function: Callable[Concatenate[object, P], R], /
     ) -> TaskFunction[..., R, ..., R]: ...
 
     # With a Context, which is not an argument of enqueue().
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /
     ) -> TaskFunction[P, R, Concatenate[Context, P], Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(
+    def __call__[**P, G: AsyncIterator[object]](
         self, function: Callable[Concatenate[Context, P], G], /
     ) -> TaskFunction[P, None, Concatenate[Context, P], G]: ...
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[Concatenate[Context, P], R], /
     ) -> TaskFunction[P, R, Concatenate[Context, P], R]: ...
 
     # Without a Context.
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[P, Coroutine[Any, Any, R]], /
     ) -> TaskFunction[P, R, P, Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(self, function: Callable[P, G], /) -> TaskFunction[P, None, P, G]: ...
+    def __call__[**P, G: AsyncIterator[object]](self, function: Callable[P, G], /) -> TaskFunction[P, None, P, G]: ...
     @overload
-    def __call__(self, function: Callable[P, R], /) -> TaskFunction[P, R, P, R]: ...
+    def __call__[**P, R](self, function: Callable[P, R], /) -> TaskFunction[P, R, P, R]: ...
 
     @overload
     def __call__(self, function: None = None, /, **options: Unpack[TaskOptions]) -> "TaskDecorator": ...
@@ -184,11 +180,11 @@ class BatchTaskDecorator:
         self._options = options
 
     @overload
-    def __call__(
+    def __call__[T, R, **P, CallR](
         self, function: Callable[Concatenate[list[BatchItem[T, R]], P], CallR], /
     ) -> TaskFunction[[T], R, Concatenate[list[BatchItem[T, R]], P], CallR]: ...
     @overload
-    def __call__(
+    def __call__[T, R, **P, CallR](
         self, function: Callable[Concatenate[Context, list[BatchItem[T, R]], P], CallR], /
     ) -> TaskFunction[[T], R, Concatenate[Context, list[BatchItem[T, R]], P], CallR]: ...
     @overload

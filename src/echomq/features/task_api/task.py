@@ -12,7 +12,7 @@ task against the protocols in `_call_shapes.py`.
 import functools
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from inspect import Parameter
-from typing import TYPE_CHECKING, Any, Final, Generic, Never, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Never, Protocol, TypeVar, Unpack, cast, overload
 
 from echomq._utils.blocking import BlockingCallGuard, blocking
 from echomq._utils.introspection import get_signature
@@ -48,11 +48,6 @@ else:
     builder = LazyModule("echomq.features.workflows.builder")
 
 
-P = ParamSpec("P")
-R = TypeVar("R")
-CallP = ParamSpec("CallP")
-CallR = TypeVar("CallR")
-UpgradeT = TypeVar("UpgradeT", bound=Upgrade)
 _One_co = TypeVar("_One_co", covariant=True)
 _Many_co = TypeVar("_Many_co", covariant=True)
 
@@ -92,7 +87,7 @@ class TaskBackend(Protocol):
         ...
 
 
-class Task(Generic[P, R]):
+class Task[**P, R]:
     """A function that can be enqueued to run on a worker.
 
     Create tasks with `@app.task`. The type parameters are the arguments of `enqueue` and the job's result, so
@@ -407,7 +402,7 @@ class Task(Generic[P, R]):
         definition = self.definition if queue is None else self.definition.on_queue(queue)
         return self._backend.producer.handle(definition, JobId.parse(job_id))
 
-    def upgrade(self, *, from_version: int) -> Callable[[UpgradeT], UpgradeT]:
+    def upgrade[UpgradeT: Upgrade](self, *, from_version: int) -> Callable[[UpgradeT], UpgradeT]:
         """Return a decorator that registers a migration for the arguments of older jobs.
 
         The decorated function receives the arguments of `from_version` as a dict and returns those of the next version.
@@ -463,7 +458,7 @@ class Task(Generic[P, R]):
             raise InvalidArgumentsError(self.name, error.reason, parameter=error.parameter, index=index) from error
 
 
-class TaskFunction(Task[P, R], Generic[P, R, CallP, CallR]):
+class TaskFunction[**P, R, **CallP, CallR](Task[P, R]):
     """A task that can also be called like the original function.
 
     `CallP` and `CallR` describe that call: the parameters include `Context`, and the return type may be a coroutine.

@@ -67,7 +67,7 @@ def _read_free_bytes(directory: Path, measure_use: Callable[[], int]) -> Iterabl
 def _read_number(path: Path) -> int | None:
     try:
         return int(path.read_text())
-    except (OSError, ValueError):  # Without a limit, version 2 has the word "max".
+    except OSError, ValueError:  # Without a limit, version 2 has the word "max".
         return None
 
 

@@ -139,7 +139,7 @@ def _load_fflush() -> Callable[[], object]:
         import ctypes  # noqa: PLC0415 - not needed at startup
 
         fflush = ctypes.CDLL(None).fflush
-    except (ImportError, OSError, AttributeError):  # Python was built without ctypes, or is linked statically.
+    except ImportError, OSError, AttributeError:  # Python was built without ctypes, or is linked statically.
         return lambda: None
     return lambda: fflush(None)
 

@@ -59,7 +59,7 @@ _MAX_OUTAGE_PAUSE_S: Final = 60.0
 """The longest pause if a process has started before, which suggests that the cause will pass."""
 _FETCH_PAUSE_S: Final = 1.0
 """After a job gives up waiting for a process, how long the worker only claims jobs for free processes."""
-_IS_EXITING_LIFESPANS: Final = SharedFlag.IS_EXITING_LIFESPANS  # Looking up an enum member is slow in Python 3.11.
+_IS_EXITING_LIFESPANS: Final = SharedFlag.IS_EXITING_LIFESPANS  # A global is faster to look up than a member.
 _SHORT_JOB_S: Final = 0.02
 """Process jobs are only prefetched while the latest one took less than this."""
 

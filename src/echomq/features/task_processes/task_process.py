@@ -216,7 +216,7 @@ class TaskProcess(asyncio.Protocol):
     @property
     def is_alive(self) -> bool:
         """Whether the process is running. Avoids reaping it if possible, so that its session can still be killed."""
-        if self._popen.returncode is None and hasattr(os, "waitid"):
+        if self._popen.returncode is None:
             with contextlib.suppress(ChildProcessError):  # It was forked, or other code has already reaped it.
                 return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
         return self._popen.poll() is None

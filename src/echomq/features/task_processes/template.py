@@ -137,7 +137,7 @@ def _count_threads() -> int | None:
     """Count the threads of native code too."""
     try:
         return int(_read_status((b"Threads:",))[0].split()[1])
-    except (OSError, IndexError):  # /proc is restricted.
+    except OSError, IndexError:  # /proc is restricted.
         return None
 
 

@@ -13,7 +13,7 @@ The methods of `Outbox` block, so they go through `for_call` or `for_database`, 
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -43,8 +43,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.outbox.calls import find_duplicated
 from echomq.protocol.outbox.records import Relayed
 from echomq.serialization.encryption import Keyring
-
-T = TypeVar("T")
 
 
 async def mint_ids(minter: AsyncMinter, count: int, outbox: Outbox | None) -> list[JobId]:
@@ -141,7 +139,7 @@ class AsyncChangeDeferrer:
         return transactions.find(on_commit)
 
 
-async def find_or_send(
+async def find_or_send[T](
     job_id: JobId, find: Callable[[], Awaitable[T | None]], outbox: Outbox | None
 ) -> T | RowOutcome | None:
     """Look up a job or a workflow. If the server does not know it, send its row from the outbox and look again.

@@ -12,11 +12,9 @@ from concurrent.futures import Future
 from contextlib import suppress
 from enum import Enum
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from echomq._utils.event_loop import run_into_future
-
-T = TypeVar("T")
 
 Execute = Callable[[str, Sequence[Any]], Sequence[Sequence[Any]]]
 """Runs a statement that has `%s` placeholders, and returns its rows, if any."""
@@ -35,7 +33,7 @@ _IDLE_LIMITS: Final = {
 class Database(Protocol):
     """A database with an outbox table, as an integration presents it to relays. One thread uses it at a time."""
 
-    def run(self, work: Callable[[Execute, str], T]) -> T:
+    def run[T](self, work: Callable[[Execute, str], T]) -> T:
         """Call `work` in a transaction, with a function that runs statements and a locking clause.
 
         The clause makes a `SELECT` lock rows without waiting. It is empty if the database has no such clause.
@@ -132,7 +130,7 @@ class GuardedDatabase:
         self._thread: _DatabaseThread | None = None
         self._stuck: list[_DatabaseThread] = []
 
-    def run(self, work: Callable[[Execute, str], T]) -> T:
+    def run[T](self, work: Callable[[Execute, str], T]) -> T:
         """Like `Database.run`. After a `TimeoutError`, the transaction may still commit."""
         self._stuck = [thread for thread in self._stuck if thread.is_alive()]
         if self._thread is None:
@@ -168,7 +166,7 @@ class _DatabaseThread(threading.Thread):
         self._inbox: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self.start()
 
-    def submit(self, work: Callable[[Execute, str], T]) -> Future[T]:
+    def submit[T](self, work: Callable[[Execute, str], T]) -> Future[T]:
         future = Future[T]()
         self._inbox.put(partial(run_into_future, future, partial(self._database.run, work)))
         return future

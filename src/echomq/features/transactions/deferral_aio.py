@@ -12,7 +12,7 @@ Both functions leave out the jobs that were cancelled while they waited.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from echomq.engine.producer.aio import AsyncRouter
 from echomq.engine.producer.minter_aio import AsyncMinter
@@ -30,8 +30,6 @@ from echomq.features.transactions.deferred import DeferredSends, Outbox, OutboxE
 from echomq.features.transactions.rows import message_row, order_keys_of
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import check_sizes
-
-R = TypeVar("R")
 
 
 class AsyncJobDeferrer:
@@ -79,14 +77,14 @@ class AsyncJobDeferrer:
         """Return new job ids. With an outbox, that works without the server."""
         return await mint_ids(self._minter, count, self._get_outbox())
 
-    async def defer(
+    async def defer[R](
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral | None
     ) -> list[JobHandle[R]] | None:
         """Return the handles of jobs that will be sent later, or None if the caller has to send them now."""
         deferral = deferral or await divert(messages, self._get_outbox())
         return None if deferral is None else await self._hand_over(messages, originals, deferral)
 
-    async def _hand_over(
+    async def _hand_over[R](
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral
     ) -> list[JobHandle[R]]:
         """Validate the jobs now, while an error can still roll the transaction back, and pass them to the deferral.
@@ -151,7 +149,7 @@ class AsyncJobDeferrer:
         await deferral.aapply(self._deferred.add(entries, send, to_outbox, order_keys))
         return [*handles]
 
-    async def _deferred_handle(self, message: Message[R], entry: Unsent[JobStatus]) -> DeferredHandle[R]:
+    async def _deferred_handle[R](self, message: Message[R], entry: Unsent[JobStatus]) -> DeferredHandle[R]:
         queue, job = message.definition.queue, build_job(message, id_of(message), b"")
         # These checks need the server. With an outbox, an enqueue must also work while the server is down.
         if self._get_outbox() is None:

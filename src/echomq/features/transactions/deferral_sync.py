@@ -13,7 +13,7 @@ Both functions leave out the jobs that were cancelled while they waited.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from echomq.engine.producer.minter_sync import SyncMinter
 from echomq.engine.producer.sync import SyncRouter
@@ -31,8 +31,6 @@ from echomq.features.transactions.rows import message_row, order_keys_of
 from echomq.features.transactions.sync import check_references, check_routes, check_servers, divert, mint_ids
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import check_sizes
-
-R = TypeVar("R")
 
 
 class SyncJobDeferrer:
@@ -80,14 +78,14 @@ class SyncJobDeferrer:
         """Return new job ids. With an outbox, that works without the server."""
         return mint_ids(self._minter, count, self._get_outbox())
 
-    def defer(
+    def defer[R](
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral | None
     ) -> list[JobHandle[R]] | None:
         """Return the handles of jobs that will be sent later, or None if the caller has to send them now."""
         deferral = deferral or divert(messages, self._get_outbox())
         return None if deferral is None else self._hand_over(messages, originals, deferral)
 
-    def _hand_over(
+    def _hand_over[R](
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral
     ) -> list[JobHandle[R]]:
         """Validate the jobs now, while an error can still roll the transaction back, and pass them to the deferral.
@@ -152,7 +150,7 @@ class SyncJobDeferrer:
         deferral.apply(self._deferred.add(entries, send, to_outbox, order_keys))
         return [*handles]
 
-    def _deferred_handle(self, message: Message[R], entry: Unsent[JobStatus]) -> DeferredHandle[R]:
+    def _deferred_handle[R](self, message: Message[R], entry: Unsent[JobStatus]) -> DeferredHandle[R]:
         queue, job = message.definition.queue, build_job(message, id_of(message), b"")
         # These checks need the server. With an outbox, an enqueue must also work while the server is down.
         if self._get_outbox() is None:

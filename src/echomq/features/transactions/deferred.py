@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextvars import ContextVar, copy_context
 from enum import Enum, auto
 from functools import partial
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from msgspec import Struct, field
 
@@ -35,15 +35,13 @@ from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 
-T = TypeVar("T")
-
 CALLER_LOOP: Final = ContextVar[asyncio.AbstractEventLoop | None]("echomq_caller_loop", default=None)
 """The event loop of the original enqueue. It is set during a deferred send, which may run in another thread."""
 
 _POLL_INTERVAL_S: Final = 0.01
 
 
-class Unsent(Struct, Generic[T], eq=False):
+class Unsent[T](Struct, eq=False):
     """A job or workflow whose send has been deferred.
 
     Attributes:
@@ -192,7 +190,7 @@ class DeferredSend:
         self._send = send_or_divert
 
 
-class DeferredSends(Generic[T]):
+class DeferredSends[T]:
     """The unsent jobs, or workflows, of an application by id. Thread-safe."""
 
     def __init__(self) -> None:

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import closing, suppress
 from functools import partial
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import EvictionPolicyError, NodeLeaseExpiredError, ShardCountError
@@ -44,8 +44,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.outbox.records import Relayed
 from echomq.protocol.sizes import split_batches
-
-T = TypeVar("T")
 
 MAX_WAIT_S = 1.0
 """How long a caller waits for the server."""
@@ -258,12 +256,12 @@ class OutboxProducer:
         await AsyncWaits.for_database(partial(self._run_alone, create, insert))
         await AsyncWaits.for_call(send)  # This may wait for capacity, which must not hold up other callers.
 
-    def _run_alone(self, create: Callable[[], Database], work: Callable[[OutboxTable], T]) -> T:
+    def _run_alone[T](self, create: Callable[[], Database], work: Callable[[OutboxTable], T]) -> T:
         """Run `work` in a transaction of its own, on a new connection."""
         with closing(GuardedDatabase(create)) as database:
             return database.run(lambda execute, _: work(OutboxTable(execute, self._sessions.namespace)))
 
-    def _read(self, create: Callable[[], Database], read: Callable[[OutboxTable], T]) -> T | None:
+    def _read[T](self, create: Callable[[], Database], read: Callable[[OutboxTable], T]) -> T | None:
         """Read committed rows, or return None if the table is missing or out of reach."""
         try:
             if (execute := create().borrow()) is not None:
@@ -360,7 +358,7 @@ class OutboxProducer:
             with suppress(EchoMQError):
                 self._add_markers(USE_MARKER, [USE_MARKER])
 
-    def _try(self, operation: Callable[[], T]) -> T | None:
+    def _try[T](self, operation: Callable[[], T]) -> T | None:
         """Return the result of an operation, or None if the server is unavailable.
 
         The operation runs in another thread, so that the caller can give up after `MAX_WAIT_S`. The timeouts for
@@ -370,7 +368,7 @@ class OutboxProducer:
             return None
         try:
             return self._thread.call(operation, MAX_WAIT_S)
-        except (ShardCountError, InvalidTaskError, EvictionPolicyError):
+        except ShardCountError, InvalidTaskError, EvictionPolicyError:
             raise
         except (EchoMQError, RuntimeError) as error:  # `RuntimeError` means that no thread can be started.
             self._pause(error)
@@ -403,7 +401,7 @@ class _RequestThread:
         # The inbox of the running thread, by process id, because a forked child does not inherit the thread.
         self._queues: dict[int, queue.SimpleQueue[Callable[[], None]]] = {}
 
-    def call(self, operation: Callable[[], T], timeout_s: float) -> T:
+    def call[T](self, operation: Callable[[], T], timeout_s: float) -> T:
         """Return the operation's result or raise its error. After a `TimeoutError`, the operation still runs."""
         reply: queue.SimpleQueue[T | BaseException] = queue.SimpleQueue()  # Much cheaper than a `Future`.
 

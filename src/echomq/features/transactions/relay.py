@@ -14,7 +14,7 @@ In that order, a crash at any point neither repeats a job nor leaves a marker be
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import ShardCountError
@@ -30,8 +30,6 @@ from echomq.features.transactions.table import ClaimedRow, ListedRow, OutboxStat
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.outbox.calls import read_marker
 from echomq.protocol.outbox.records import NotRelayed, Relayed
-
-T = TypeVar("T")
 
 LEASE_MS = 5_000
 """How long other relays leave claimed rows alone. It only saves work: enqueueing a row twice is harmless."""
@@ -190,7 +188,7 @@ class Relay:
         oldest_ms = SYSTEM_CLOCK.unix_ms() - _MAX_WAITING_AGE_MS
         return {claimed for claimed in rows if claimed.row in unreplicated and claimed.created_at_ms > oldest_ms}
 
-    def _run(self, work: Callable[[OutboxTable], T]) -> T:
+    def _run[T](self, work: Callable[[OutboxTable], T]) -> T:
         return self._database.run(lambda execute, lock: work(OutboxTable(execute, self._namespace, lock)))
 
 

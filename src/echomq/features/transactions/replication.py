@@ -13,7 +13,7 @@ Only relays wait for the replicas, on connections of their own, so that no reque
 
 import math
 from collections.abc import Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec import Struct
 
@@ -29,7 +29,7 @@ from echomq.features.transactions.rows import OutboxRow
 from echomq.protocol.call import Call
 from echomq.protocol.outbox.records import NotRelayed
 
-Check: TypeAlias = tuple[Call[object], Sequence[OutboxRow]]
+type Check = tuple[Call[object], Sequence[OutboxRow]]
 """An idempotent call that reads the markers of rows or gives them an expiry, and those rows."""
 
 MAX_REPLICA_WAIT_S = 45.0

@@ -16,7 +16,7 @@ which `apply_change` carries out later. A *verdict* is the server's decoded repl
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
@@ -45,9 +45,6 @@ from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.schedules.records import ScheduleGone
 from echomq.protocol.steps.calls import SignalResult, check_signal
 from echomq.serialization.durable import encode_signal
-
-T = TypeVar("T")
-
 
 _log: Final = logging.getLogger("echomq.outbox")
 
@@ -197,7 +194,7 @@ class SyncJobRequests:
             # The job was moved, and no caller is left to repeat the change for its copy.
             return self.apply_change(replace(change, queue=error.new_queue, target=error.new_job_id))
 
-    def _change_job(
+    def _change_job[T](
         self, handle: JobHandle[Any], change: Callable[[Jobs, JobId], T], *, cancels: bool = False
     ) -> T | RowOutcome:
         """Run `change` on the job. If the job is not in its queue, find it and run `change` again."""

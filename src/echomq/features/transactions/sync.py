@@ -14,7 +14,7 @@ The methods of `Outbox` block, so they go through `for_call` or `for_database`, 
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -44,8 +44,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.outbox.calls import find_duplicated
 from echomq.protocol.outbox.records import Relayed
 from echomq.serialization.encryption import Keyring
-
-T = TypeVar("T")
 
 
 def mint_ids(minter: SyncMinter, count: int, outbox: Outbox | None) -> list[JobId]:
@@ -142,7 +140,7 @@ class SyncChangeDeferrer:
         return transactions.find(on_commit)
 
 
-def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | None) -> T | RowOutcome | None:
+def find_or_send[T](job_id: JobId, find: Callable[[], T | None], outbox: Outbox | None) -> T | RowOutcome | None:
     """Look up a job or a workflow. If the server does not know it, send its row from the outbox and look again.
 
     Returns `RowOutcome.WAITING` if the server refuses the row for now, and None if the job or workflow does not exist.

@@ -35,8 +35,8 @@ class ClientWorkflowBackend:
         middleware: TransactionalStack,
         registry: TaskRegistry,
         *,
-        output: Callable[..., Generator[Chunk, None, None]],
-        aoutput: Callable[..., AsyncGenerator[Chunk, None]],
+        output: Callable[..., Generator[Chunk]],
+        aoutput: Callable[..., AsyncGenerator[Chunk]],
         add_handle_types: Callable[[TypeRegistry], None],
     ) -> None:
         self.output = output

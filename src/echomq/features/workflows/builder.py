@@ -35,7 +35,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import Trigger
 
 R_co = TypeVar("R_co", covariant=True)
-T = TypeVar("T")
 
 _PREVIOUS: Final = object()
 """Stands for the result of the previous node in a chain."""
@@ -518,13 +517,13 @@ class _GraphBuilder:
 
 
 @overload
-def chain(a: Workflow[Any], last: Workflow[T], /) -> Workflow[T]: ...
+def chain[T](a: Workflow[Any], last: Workflow[T], /) -> Workflow[T]: ...
 @overload
-def chain(a: Workflow[Any], b: Workflow[Any], last: Workflow[T], /) -> Workflow[T]: ...
+def chain[T](a: Workflow[Any], b: Workflow[Any], last: Workflow[T], /) -> Workflow[T]: ...
 @overload
-def chain(a: Workflow[Any], b: Workflow[Any], c: Workflow[Any], last: Workflow[T], /) -> Workflow[T]: ...
+def chain[T](a: Workflow[Any], b: Workflow[Any], c: Workflow[Any], last: Workflow[T], /) -> Workflow[T]: ...
 @overload
-def chain(
+def chain[T](
     a: Workflow[Any],
     b: Workflow[Any],
     c: Workflow[Any],
@@ -554,9 +553,9 @@ def chain(*nodes: Any) -> Workflow[Any]:  # type: ignore[misc]  # mypy cannot ma
 
 
 @overload
-def group(*nodes: Workflow[T]) -> Workflow[list[T]]: ...
+def group[T](*nodes: Workflow[T]) -> Workflow[list[T]]: ...
 @overload
-def group(nodes: Iterable[Workflow[T]], /) -> Workflow[list[T]]: ...
+def group[T](nodes: Iterable[Workflow[T]], /) -> Workflow[list[T]]: ...
 def group(*nodes: Any) -> Workflow[list[Any]]:
     """Run workflows in parallel. The result is the list of their results, in order.
 

@@ -115,7 +115,7 @@ def _member_fits(source: Any, target: Any) -> bool:
     if _is_array(source_class) and _is_array(target_class):
         return _items_fit(source, target)
     if _is_mapping(source_class) and _is_mapping(target_class):
-        return all(map(_fits, typing.get_args(source), typing.get_args(target)))
+        return all(map(_fits, typing.get_args(source), typing.get_args(target), strict=False))
     # A mapping and a record, such as a dataclass, are both stored as objects, so either fits the other.
     if _is_mapping(source_class) or _is_mapping(target_class):
         return _is_record(source_class) or _is_record(target_class)
@@ -127,7 +127,7 @@ def _member_fits(source: Any, target: Any) -> bool:
 def _items_fit(source: Any, target: Any) -> bool:
     sources, targets = _item_types(source), _item_types(target)
     if _has_fixed_length(source) and _has_fixed_length(target):
-        return len(sources) == len(targets) and all(map(_fits, sources, targets))
+        return len(sources) == len(targets) and all(map(_fits, sources, targets, strict=False))
     return not targets or all(any(_fits(item, other) for other in targets) for item in _flatten(sources))
 
 

@@ -206,7 +206,7 @@ class WorkflowHandle(Generic[R_co]):
         return await self.backend.aio.status(self)
 
     @shielded_iterator
-    def output(self, *, after: str | None = None, keepalive: Duration | None = None) -> Generator[Chunk, None, None]:
+    def output(self, *, after: str | None = None, keepalive: Duration | None = None) -> Generator[Chunk]:
         """Yield the chunks of the last node, whose result is the workflow's. See `JobHandle.output` for the arguments.
 
         It waits for the node to start, and ends without chunks if the node is skipped or cancelled before that.
@@ -216,7 +216,7 @@ class WorkflowHandle(Generic[R_co]):
         """
         return self.backend.output(self, check_cursor(after), to_keepalive_ms(keepalive))
 
-    def aoutput(self, *, after: str | None = None, keepalive: Duration | None = None) -> AsyncGenerator[Chunk, None]:
+    def aoutput(self, *, after: str | None = None, keepalive: Duration | None = None) -> AsyncGenerator[Chunk]:
         """Asynchronous version of `output`."""
         return self.backend.aoutput(self, check_cursor(after), to_keepalive_ms(keepalive))
 
@@ -278,12 +278,12 @@ class WorkflowHandleBackend(Protocol):
         ...
 
     @property
-    def output(self) -> Callable[[WorkflowHandle[Any], str, int | None], Generator[Chunk, None, None]]:
+    def output(self) -> Callable[[WorkflowHandle[Any], str, int | None], Generator[Chunk]]:
         """Follows the last node's output, given a cursor and the keepalive in milliseconds."""
         ...
 
     @property
-    def aoutput(self) -> Callable[[WorkflowHandle[Any], str, int | None], AsyncGenerator[Chunk, None]]:
+    def aoutput(self) -> Callable[[WorkflowHandle[Any], str, int | None], AsyncGenerator[Chunk]]:
         """Asynchronous version of `output`."""
         ...
 

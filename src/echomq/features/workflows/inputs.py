@@ -6,7 +6,7 @@ A node's payload is written before those results exist, so it has a `NodeInput` 
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import Raw
@@ -20,8 +20,6 @@ from echomq.serialization.codecs import Encoding
 from echomq.serialization.encryption import check_decrypted
 from echomq.serialization.envelope import NodeInput, decode_envelope, replace_arguments
 from echomq.serialization.results import result_as_argument
-
-T = TypeVar("T")
 
 _MAX_REPEATED_BYTES: Final = 64 * 1024 * 1024
 
@@ -71,7 +69,7 @@ def check_repeats(
         raise DecodeError(None, f"it repeats more than {_MAX_REPEATED_BYTES:,} bytes of a workflow's results")
 
 
-def assemble(part: NodeInput, value_of: Callable[[int], T]) -> T | list[Any]:
+def assemble[T](part: NodeInput, value_of: Callable[[int], T]) -> T | list[Any]:
     """Build an input from the values of its nodes."""
     if part.range is not None:
         return [*map(value_of, range(*part.range))]

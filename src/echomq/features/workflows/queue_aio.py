@@ -11,7 +11,7 @@ import builtins
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from types import NoneType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from echomq._utils.errors import ShardCountError
 from echomq.errors import EchoMQError, InvalidOptionError
@@ -46,8 +46,6 @@ from echomq.protocol.workflows.records import (
     WorkflowState,
 )
 
-T = TypeVar("T")
-
 _MAX_SUBMISSIONS: Final = 5
 
 
@@ -62,7 +60,7 @@ class AsyncWorkflows(AsyncQueueBase):
 
     _is_for_job = False
 
-    async def _read(self, call: Call[T]) -> T:
+    async def _read[T](self, call: Call[T]) -> T:
         return await self._runner.run(call.from_primary() if self._is_for_job else call)
 
     # Submitting

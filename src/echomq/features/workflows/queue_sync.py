@@ -12,7 +12,7 @@ import builtins
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from types import NoneType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from echomq._utils.errors import ShardCountError
 from echomq.errors import EchoMQError, InvalidOptionError
@@ -47,8 +47,6 @@ from echomq.protocol.workflows.records import (
     WorkflowState,
 )
 
-T = TypeVar("T")
-
 _MAX_SUBMISSIONS: Final = 5
 
 
@@ -63,7 +61,7 @@ class Workflows(SyncQueueBase):
 
     _is_for_job = False
 
-    def _read(self, call: Call[T]) -> T:
+    def _read[T](self, call: Call[T]) -> T:
         return self._runner.run(call.from_primary() if self._is_for_job else call)
 
     # Submitting

@@ -13,7 +13,7 @@ arguments.
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -90,8 +90,6 @@ from echomq.protocol.workflows.records import NewNode, NodeInfo, NodeState, Trig
 from echomq.serialization.encryption import check_decrypted, is_encrypted
 from echomq.serialization.envelope import NodeLink
 from echomq.serialization.results import decode_stored_result
-
-T = TypeVar("T")
 
 Draft = tuple[JobId, bytes]
 """The id of a workflow that is stored but not started, and the submission id that is needed to start it."""
@@ -228,7 +226,7 @@ class AsyncGraphClient:
             await hook.aon_write(len(messages))
         return sent_id
 
-    async def _retry_collisions(
+    async def _retry_collisions[T](
         self,
         store: Callable[[JobId, Sequence[Message[Any]]], Awaitable[T | None]],
         graph: Graph,

@@ -14,7 +14,7 @@ arguments.
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -91,8 +91,6 @@ from echomq.protocol.workflows.records import NewNode, NodeInfo, NodeState, Trig
 from echomq.serialization.encryption import check_decrypted, is_encrypted
 from echomq.serialization.envelope import NodeLink
 from echomq.serialization.results import decode_stored_result
-
-T = TypeVar("T")
 
 Draft = tuple[JobId, bytes]
 """The id of a workflow that is stored but not started, and the submission id that is needed to start it."""
@@ -229,7 +227,7 @@ class SyncGraphClient:
             hook.on_write(len(messages))
         return sent_id
 
-    def _retry_collisions(
+    def _retry_collisions[T](
         self,
         store: Callable[[JobId, Sequence[Message[Any]]], T | None],
         graph: Graph,

@@ -14,7 +14,7 @@ wire, enforces a task's limit.
 from collections.abc import Sequence
 from functools import partial
 from itertools import compress
-from typing import Final, TypeVar, Unpack, cast
+from typing import Final, Unpack, cast
 
 from msgspec.structs import replace
 
@@ -45,8 +45,6 @@ from echomq.protocol.validation import (
     check_priority,
     with_checked_time,
 )
-
-T = TypeVar("T")
 
 MAX_HOLD_MS: Final = 10**12
 """The longest period or debounce delay, about 31 years."""
@@ -305,7 +303,7 @@ def jobs_in(call: Call[object]) -> list[tuple[JobId, bytes]]:
     return list(zip(_job_ids(call.args[::step]), cast("Sequence[bytes]", call.args[1::step]), strict=True))
 
 
-def select_jobs(call: Call[T], selected: Sequence[bool]) -> Call[T]:
+def select_jobs[T](call: Call[T], selected: Sequence[bool]) -> Call[T]:
     """Return a call that enqueues only the selected jobs, of which there must be at least one."""
     if all(selected):
         return call
@@ -321,7 +319,7 @@ def _job_ids(args: Sequence[Arg]) -> tuple[JobId, ...]:
     return tuple(map(JobId.from_server, encode_args(args)))
 
 
-def verdict_for(call: Call[T], is_new: Sequence[bool]) -> T:
+def verdict_for[T](call: Call[T], is_new: Sequence[bool]) -> T:
     """Return the verdict of a call, given which of its jobs are new."""
     statuses = [int(flag) for flag in is_new]
     return call.decode(statuses if call.transition.more_args else statuses[0])

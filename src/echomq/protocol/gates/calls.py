@@ -319,7 +319,7 @@ def _decode_rule(reply: Reply) -> StoredRule:
             try:
                 bucket = RateLimit(*map(int, rate.split())) if rate else None
                 rule = LimiterRule(decode_optional_int(concurrency), bucket, LimiterMode(mode.decode()), quotas)
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 raise MalformedReplyError from None
             # The server stores a declared rule under `<limit>:`, and an operator's rule under the plain task name.
             return StoredRule(decode_text(name).removesuffix(":"), name.endswith(b":"), rule, waiting)

@@ -227,7 +227,7 @@ def _decode_get_limits(names: Sequence[str], reply: Reply) -> QueueLimits:
                 limited_until_ms=decode_optional_int(limited_until),
                 throttled_lanes=throttled,
                 next_lane_ms=decode_optional_int(next_lane),
-                lanes=tuple(map(_decode_lane_limits, names, lanes)),
+                lanes=tuple(map(_decode_lane_limits, names, lanes, strict=False)),
             )
         case _:
             raise MalformedReplyError
@@ -254,7 +254,7 @@ def _decode_rate(reply: Reply) -> RateLimit | None:
     try:
         count, period_ms, burst = map(int, reply.split()) if reply else (0, 0, 0)
         return RateLimit(count, period_ms, burst) if reply else None
-    except (ValueError, InvalidOptionError):
+    except ValueError, InvalidOptionError:
         raise MalformedReplyError from None
 
 

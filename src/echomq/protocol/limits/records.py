@@ -5,7 +5,7 @@ lane's own limits replace. A *backlog limit* rejects enqueues while too many job
 """
 
 from collections.abc import Mapping
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from msgspec import Struct, field
 from msgspec.structs import force_setattr
@@ -13,8 +13,8 @@ from msgspec.structs import force_setattr
 from echomq._utils.validation import check_number
 from echomq.protocol.ids import JobId
 
-Keep: TypeAlias = Literal["keep"]
-Unlimited: TypeAlias = Literal["unlimited"]
+type Keep = Literal["keep"]
+type Unlimited = Literal["unlimited"]
 
 KEEP: Final = "keep"
 """Leaves a stored limit unchanged."""

@@ -12,7 +12,7 @@ namespace.
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 from echomq._utils.text import format_rough_duration
 from echomq._utils.validation import check_number
@@ -168,7 +168,7 @@ def _decode_read_reports(count: int, reply: Reply) -> list[bytes | None]:
             raise MalformedReplyError
 
 
-ControlField: TypeAlias = Literal["paused", "concurrency", "drain", "stop", "stacks"]
+type ControlField = Literal["paused", "concurrency", "drain", "stop", "stacks"]
 
 SET_CONTROL = Transition(name="set_control", keys=("base", "control"), args=("id", "field", "value"), idempotent=True)
 

@@ -118,7 +118,7 @@ def _decode_page(reply: Reply) -> OutputPage:
         case [bytes(state), int(watched), int(restarted), int(missing), list(items)] if (
             state in _STATES and not len(items) % 2
         ):
-            chunks = tuple(map(_decode_chunk, items[::2], items[1::2]))
+            chunks = tuple(map(_decode_chunk, items[::2], items[1::2], strict=False))
             return OutputPage(_STATES[state], bool(watched), bool(restarted), bool(missing), chunks)
     raise MalformedReplyError
 

@@ -87,7 +87,7 @@ def decode_notification(message: bytes) -> Finished | Failed | Gone | JobId | No
     try:
         header = msgspec.json.decode(head, type=_NotificationHeader)
         job_id = JobId.parse(header.job)
-    except (msgspec.DecodeError, EchoMQError):
+    except msgspec.DecodeError, EchoMQError:
         return None
     match header.event:
         case "removed":

@@ -16,7 +16,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar, assert_never
+from typing import Final, assert_never
 
 from echomq._utils.validation import check_number, check_type
 from echomq.errors import InvalidOptionError, ValidationError
@@ -67,8 +67,6 @@ from echomq.protocol.validation import (
     check_limit,
     check_max_attempts,
 )
-
-T = TypeVar("T")
 
 SOURCE_PATTERN: Final = re.compile(r"[!-~]{1,128}")
 """Valid values of `NewSchedule.source`."""
@@ -141,7 +139,7 @@ def register_schedule(
     )
 
 
-def _schedule_call(
+def _schedule_call[T](
     transition: Transition,
     keys: QueueKeys,
     name: str,

@@ -112,7 +112,7 @@ def _read_misfire_policy(fields: dict[bytes, bytes]) -> tuple[MisfirePolicy, str
         mode = MisfireMode(fields[b"missed"].decode())
         # `most` is the highest number of missed ticks that the mode `all` catches up.
         return MisfirePolicy(mode, int(fields[b"grace_ms"]), int(fields[b"most"])), None
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return MisfirePolicy(), "the record has no valid misfire policy"
 
 

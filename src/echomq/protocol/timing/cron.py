@@ -170,7 +170,7 @@ def load_timezone(name: str) -> ZoneInfo:
         raise InvalidOptionError("timezone", name, _EXPECTED_TIMEZONE)
     try:
         return ZoneInfo(name)
-    except (LookupError, ValueError, OSError):  # unknown, malformed, or a directory such as "Europe"
+    except LookupError, ValueError, OSError:  # unknown, malformed, or a directory such as "Europe"
         raise InvalidOptionError("timezone", name, f"{_EXPECTED_TIMEZONE} that is installed on this host") from None
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import tzinfo
 from enum import StrEnum
-from typing import Final, Self, TypeAlias
+from typing import Final, Self
 
 from echomq._utils.text import format_duration_ms
 from echomq._utils.validation import Duration, check_number, to_ms
@@ -155,5 +155,5 @@ class Cron:
         return CronRule(self.expression, load_timezone(self.timezone), fire_after_gap, fire_in_fold)
 
 
-Trigger: TypeAlias = Every | Cron
+Trigger = Every | Cron
 """Determines when a schedule is due."""

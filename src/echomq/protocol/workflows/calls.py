@@ -415,7 +415,7 @@ def get_workflow_nodes(
 def _decode_nodes(indexes: Sequence[int], reply: Reply) -> tuple[NodeInfo | None, ...]:
     with suppress(ValueError, InvalidNameError):
         if isinstance(reply, list):
-            return tuple(map(_decode_node, indexes, reply))
+            return tuple(map(_decode_node, indexes, reply, strict=False))
     raise MalformedReplyError
 
 

@@ -18,7 +18,7 @@ and the jobs that wait at a limiter are *blocked*.
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec import Struct, field
 
@@ -70,7 +70,7 @@ class _Limit(Struct, frozen=True):
         return f"{self.name} until {until}"
 
 
-_Cause: TypeAlias = _Limit | LeftReason
+type _Cause = _Limit | LeftReason
 
 
 class _Remaining(Struct):

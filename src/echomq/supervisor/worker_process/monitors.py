@@ -10,7 +10,7 @@ import contextlib
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from dataclasses import asdict
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.event_loop import run_in_thread
@@ -32,7 +32,7 @@ from echomq.supervisor.worker_process.shutdown import ExitReason
 from echomq.supervisor.worker_process.worker import CommandLineWorker
 from echomq.wiring.worker import Worker
 
-Monitor: TypeAlias = Coroutine[Any, Any, None]
+type Monitor = Coroutine[Any, Any, None]
 
 _SAMPLE_INTERVAL_S: Final = 1.0
 _MEMORY_CHECK_INTERVAL_S: Final = 1.0

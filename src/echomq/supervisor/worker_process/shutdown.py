@@ -109,7 +109,7 @@ class ForceExitTimer:
 
     def start(self) -> None:
         """Start the timer thread. Deadlines have no effect until then."""
-        self._reporter.start()  # Started in advance, because Python 3.12 cannot start threads during shutdown.
+        self._reporter.start()  # Started in advance, because Python cannot start threads during shutdown.
         threading.Thread(target=self._run, name="echomq-force-exit", daemon=True).start()
 
     def exit_within(self, seconds: float) -> None:

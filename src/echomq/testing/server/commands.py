@@ -14,13 +14,10 @@ from copy import deepcopy
 from functools import lru_cache
 from itertools import chain, islice
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.testing.server.store import SortedSet, Store, Stream
-
-Handler = TypeVar("Handler", bound=Callable[..., Reply])
-T = TypeVar("T")
 
 COMMANDS: Final[dict[bytes, tuple[Callable[..., Reply], int]]] = {}
 """The handler and the arity of each command. As in `COMMAND INFO`, it counts the name, and -n means at least n."""
@@ -59,7 +56,7 @@ def format_number(number: float) -> bytes:
     return b"%d" % number if abs(number) < 2**62 and number == int(number) else b"%r" % float(number)
 
 
-def _command(arity: int, *aliases: bytes) -> Callable[[Handler], Handler]:
+def _command[Handler: Callable[..., Reply]](arity: int, *aliases: bytes) -> Callable[[Handler], Handler]:
     """Register a handler for the command that it is named after, and for any aliases."""
 
     def register(handler: Handler) -> Handler:
@@ -116,7 +113,7 @@ def _parse_ranks(start: bytes, stop: bytes, length: int) -> range:
     return range(max(first, 0), max(min(last + 1, length), 0))
 
 
-def _select(items: list[T], ranks: range) -> list[T]:
+def _select[T](items: list[T], ranks: range) -> list[T]:
     return items[ranks.start : ranks.stop]
 
 

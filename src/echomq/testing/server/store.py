@@ -8,7 +8,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
@@ -50,8 +50,7 @@ class Stream:
     last_id: tuple[int, int] = (0, 0)
 
 
-Value: TypeAlias = SortedSet | Stream | dict[bytes, bytes] | list[bytes] | set[bytes] | bytearray
-V = TypeVar("V", bound=Value)
+type Value = SortedSet | Stream | dict[bytes, bytes] | list[bytes] | set[bytes] | bytearray
 
 _TYPE_NAMES: Final = {
     SortedSet: b"zset",
@@ -111,7 +110,7 @@ class Store:
         """Yield every key and its entry, oldest first."""
         return ((key, entry) for key in tuple(self._entries) if (entry := self.find(key)) is not None)
 
-    def get(self, key: bytes, kind: type[V], *, create: bool = False) -> V:
+    def get[V: Value](self, key: bytes, kind: type[V], *, create: bool = False) -> V:
         """Return a key's value. A missing key reads as an empty value, which `create` stores.
 
         Raises:

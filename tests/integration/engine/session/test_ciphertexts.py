@@ -1,6 +1,7 @@
 """What someone without the keys can learn from ciphertexts, or achieve by copying them."""
 
 import asyncio
+import itertools
 from collections.abc import Iterator
 from typing import Any
 
@@ -168,9 +169,9 @@ def test_move_of_a_partly_encrypted_job_does_not_begin_without_the_key(clinic: C
         chunk = clinic.app.registry.keyring.encrypt(b"1", b"chunk", job.job_id.encode())
         clinic.execute("XADD", clinic.key(job, b":output"), "1-1", "c", b"data 0 " + chunk)
         clinic.execute("HSET", clinic.key(job), "output_end", "1-1")
-    row = clinic.execute("HGETALL", clinic.key(job))
+    row = set(itertools.batched(clinic.execute("HGETALL", clinic.key(job)), 2, strict=True))
     assert clinic.keyless.bulk().move([job.job_id], to=target).skipped == {"encrypted": 1}
-    assert clinic.execute("HGETALL", clinic.key(job)) == row
+    assert set(itertools.batched(clinic.execute("HGETALL", clinic.key(job)), 2, strict=True)) == row
     clinic.app.bulk().move(f"queue:{clinic.queue}", to=target)
     assert len(clinic.app.inspector().jobs(f"queue:{target} state:pending").jobs) == 1
 

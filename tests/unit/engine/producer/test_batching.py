@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from concurrent.futures import Future
 from functools import cache
-from typing import TypeVar
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -22,7 +21,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
 from tests.support.fakes import OfflineLease
 
-T = TypeVar("T")
 IDS = [JobId.from_snowflake(number) for number in range(1, 2_501)]
 
 
@@ -35,7 +33,7 @@ class FakeExecutor:
         self.pipeline_sizes: list[int] = []
         self.fail_at: set[int] = set()
 
-    def run(self, call: Call[T]) -> T:
+    def run[T](self, call: Call[T]) -> T:
         jobs = [arg for arg in call.args if isinstance(arg, JobId)]
         self.batch_sizes.append(len(jobs))
         reply: Reply
@@ -49,7 +47,7 @@ class FakeExecutor:
                 reply = [b"gone"]
         return call.decode(reply)
 
-    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         self.pipeline_sizes.append(len(calls))
         error = WrongTypeError("WRONGTYPE of a test", operation="a call")
         return [error if len(self.batch_sizes) in self.fail_at else self.run(call) for call in calls]

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 
@@ -18,7 +18,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
 
-T = TypeVar("T")
 MAIL, WEB = QueueKeys("mail"), QueueKeys("web")
 JOBS = [JobId.from_snowflake(number) for number in range(1, 3_001)]
 WAITING = [b"waiting", b"pending", b"0"]
@@ -42,7 +41,7 @@ class FakeServer:
         fake = cast("Any", self)
         return AsyncResultWaiter(fake, fake)
 
-    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    async def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         self.trips += 1
         self.changed.set()
         results: list[T | EchoMQError] = []
@@ -175,7 +174,7 @@ async def test_corrupt_job_does_not_affect_others() -> None:
 
 async def test_jobs_missing_from_a_reply_are_checked_again() -> None:
     class TruncatingServer(FakeServer):
-        async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        async def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
             replies = await super().run_all(calls)
             return [verdict[:1] if isinstance(verdict, tuple) else verdict for verdict in replies]  # type: ignore[misc]
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 from echomq._utils.blocking import BlockingCallGuard
@@ -15,7 +15,6 @@ from echomq.tasks import JobHandle, Message, Task
 
 __all__ = ["JOB_ID", "FakeApp", "FakeBackend", "make_app", "round_trip"]
 
-R = TypeVar("R")
 JOB_ID = JobId.from_snowflake(7)
 
 
@@ -36,11 +35,11 @@ class FakeBackend:
     def aproducer(self) -> Any:
         return Mock(enqueue=AsyncMock(wraps=self.enqueue), enqueue_many=AsyncMock(wraps=self.enqueue_many))
 
-    def enqueue(self, message: Message[R]) -> JobHandle[R]:
+    def enqueue[R](self, message: Message[R]) -> JobHandle[R]:
         self.sent.append(message)
         return JobHandle(JOB_ID, message.definition)
 
-    def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
+    def enqueue_many[R](self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         return [self.enqueue(message) for message in messages]
 
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:

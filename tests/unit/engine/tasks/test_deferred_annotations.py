@@ -1,13 +1,10 @@
-"""Unquoted forward references, which Python 3.14 evaluates lazily."""
+"""Unquoted forward references, which Python evaluates lazily."""
 
-import sys
 from typing import Any
 
 import pytest
 
 from echomq import EchoMQ, InvalidArgumentsError
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="deferred annotations need Python 3.14")
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import functools
 from collections.abc import AsyncIterator, Callable, Iterator
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -13,8 +13,6 @@ from echomq.engine.tasks.retry import RetryPolicy
 from echomq.errors import InvalidArgumentsError, InvalidNameError, InvalidOptionError, InvalidTaskError, ValidationError
 from echomq.tasks import Backoff, Retry, Task
 from tests.unit.engine.tasks.helpers import make_app
-
-T = TypeVar("T")
 
 
 async def coroutine(user_id: int) -> None: ...
@@ -141,7 +139,7 @@ def returns_callable() -> Callable[[], None]:
     return print
 
 
-def takes_type_variable(value: T) -> None: ...
+def takes_type_variable[T](value: T) -> None: ...
 
 
 def grüße() -> None: ...  # noqa: PLC2401

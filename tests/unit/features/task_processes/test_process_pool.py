@@ -240,25 +240,16 @@ class TestForks:
 
     @pytest.mark.slow
     @pytest.mark.parametrize(
-        ("in_c", "new_session", "has_waitid"),
-        [
-            (False, False, True),
-            (True, True, False),
-            pytest.param(True, False, True, marks=pytest.mark.extended),
-            pytest.param(True, True, True, marks=pytest.mark.extended),
-            pytest.param(True, False, False, marks=pytest.mark.extended),
-        ],
+        ("in_c", "new_session"), [(False, False), (True, True), pytest.param(True, False, marks=pytest.mark.extended)]
     )
     async def test_crash_is_detected_while_fork_holds_socket(
-        self, in_c: bool, new_session: bool, has_waitid: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+        self, in_c: bool, new_session: bool, tmp_path: Path
     ) -> None:
-        if not has_waitid:  # As on macOS before Python 3.13.
-            monkeypatch.delattr(os, "waitid")
         async with open_pool() as pool:
             with pytest.raises(TaskProcessExitedError, match="SIGSEGV"):
                 await run(pool, request_for(cpu_tasks.fork_and_crash, str(tmp_path / "pids"), in_c, new_session))
             (fork_pid,) = await wait_for_pids(tmp_path / "pids")
-            if new_session or not has_waitid:  # The pool cannot be relied on to kill the fork in these cases.
+            if new_session:  # The pool cannot be relied on to kill such a fork.
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(fork_pid, signal.SIGKILL)
             assert await get_pid(pool) in pool.pids

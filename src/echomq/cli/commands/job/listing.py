@@ -5,7 +5,7 @@ A search reads the jobs in batches, and shows a progress bar if it needs more th
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import typer
 
@@ -38,8 +38,6 @@ from echomq.features.admin.search.results import ErrorGroup, ErrorSummary, JobSc
 from echomq.features.history.record import JobRecord
 from echomq.protocol.keys import is_lane_name
 from echomq.serialization.secrets import redactor_for
-
-T = TypeVar("T", JobScan, ErrorSummary)
 
 _MAX_ARGUMENTS_LENGTH: Final = 60
 
@@ -137,7 +135,7 @@ def errors(
             _explain_no_jobs(app, wanted if wanted.states else replace(wanted, states=["failed"]))
 
 
-def _with_progress(scan: Iterator[T]) -> Iterator[T]:
+def _with_progress[T: (JobScan, ErrorSummary)](scan: Iterator[T]) -> Iterator[T]:
     with progress_bar("Searching") as report:
         for step in scan:
             report(step.scanned, step.total)

@@ -10,14 +10,11 @@ The acker therefore sends its calls through `AckRunner`, and reads `failure` aft
 import asyncio
 from collections.abc import Sequence
 from concurrent.futures import Future
-from typing import TypeVar
 
 from echomq._utils.errors import UnconfirmedError
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.errors import DurabilityError, EchoMQError
 from echomq.protocol.call import Call
-
-T = TypeVar("T")
 
 
 class AckRunner:
@@ -38,7 +35,7 @@ class AckRunner:
         """Whether every call was confirmed since `failure` was cleared."""
         return self.waits and self.failure is None
 
-    async def run(self, call: Call[T]) -> T:
+    async def run[T](self, call: Call[T]) -> T:
         """Run a call and return its verdict."""
         if self.waits:
             try:
@@ -50,7 +47,7 @@ class AckRunner:
                 self.failure = error
         return await self._runner.run(call.exempt())
 
-    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    async def run_all[T](self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls and return a verdict or an exception for each, in order."""
 
         async def run_one(call: Call[T]) -> T | EchoMQError:

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import groupby
 from operator import attrgetter
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from msgspec import Struct, field
 
@@ -72,9 +72,6 @@ class _Ack(Protocol):
     def action(self) -> object: ...
 
 
-A = TypeVar("A", bound=_Ack)
-
-
 class RecordedSteps(Attachment):
     """The durable steps and signals that a handler has read or written, even in a task process, for the history."""
 
@@ -114,7 +111,7 @@ class HistoryWriter:
         self._max_value_bytes = min(_MAX_VALUE_BYTES, self._max_batch_bytes)
         self.retention = retention
 
-    def pack(self, acks: list[A]) -> list[tuple[list[A], bytes]]:
+    def pack[A: _Ack](self, acks: list[A]) -> list[tuple[list[A], bytes]]:
         """Divide completions into calls, normally one, and return the `records` argument of each."""
         if not self._is_enabled:
             return [(acks, b"")]
@@ -208,7 +205,9 @@ class HistoryWriter:
         started_s, finished_s = origin_s + (job.started_at or finished), origin_s + finished
         return add_failure(job.earlier.failures, StoredAttempt(job.attempt, self._worker, started_s, finished_s, error))
 
-    def _encode(self, acks: list[A], rows: Sequence[StoredCompletion], origin_s: float) -> list[tuple[list[A], bytes]]:
+    def _encode[A: _Ack](
+        self, acks: list[A], rows: Sequence[StoredCompletion], origin_s: float
+    ) -> list[tuple[list[A], bytes]]:
         """Encode the records as one batch, or halve them until each part is within the limits of a batch."""
         if len(rows) <= self._max_batch_jobs:
             records = encode_batch((self._worker, origin_s, rows))

@@ -216,7 +216,7 @@ def _takes_context(provider: Callable[..., Any]) -> bool:
     """Return whether a provider requires the `Context`. Raise `TypeError` if it requires anything else."""
     try:
         parameters = get_signature(provider).parameters.values()
-    except (TypeError, ValueError):  # Classes written in C may have no signature.
+    except TypeError, ValueError:  # Classes written in C may have no signature.
         return False
     required = [param for param in parameters if param.default is param.empty and param.kind not in _VARIADIC]
     if not required:

@@ -39,7 +39,7 @@ from functools import partial
 from itertools import starmap
 from threading import Lock, get_ident, local
 from time import thread_time  # noqa: TID251 - measures CPU use
-from typing import Final, Protocol, TypeVar, cast
+from typing import Final, Protocol, cast
 from weakref import WeakValueDictionary
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -68,9 +68,7 @@ from echomq.engine.worker.tracebacks import format_thread_stack
 from echomq.protocol import Completion
 from echomq.protocol.ids import JobId
 
-T = TypeVar("T")
-
-_ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # Looking up an enum member is slow in Python 3.11.
+_ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # A global is faster to look up than a member.
 _THREAD, _IN_TASK_PROCESS = TaskKind.THREAD, RecordState.IN_TASK_PROCESS
 _UNINTERRUPTED: Final = nullcontext()
 _TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
@@ -671,7 +669,7 @@ class Executor:
         for effect in effects:
             self._effects[effect](job)
 
-    def _choose(
+    def _choose[T](
         self, job: ActiveJob, choose: Callable[[], T], then: Callable[[ActiveJob, T], None], *, in_thread: bool
     ) -> None:
         """Call `choose` for a job whose handler has exited, and pass the result to `then` on the event loop."""

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -32,8 +32,6 @@ from echomq.engine.worker.log import LOG
 from echomq.engine.worker.tracebacks import user_traceback
 from echomq.errors import DecodeError, JobFailedError, ending_detail
 from echomq.protocol.notices.records import DiscardReason
-
-T = TypeVar("T")
 
 _Hook = Callable[..., Any]
 _Outcome = Literal["on_success", "on_retry", "on_failure", "on_discard"]
@@ -82,11 +80,11 @@ class CallbackRunner:
         self._after_hooks = middleware.cleanups()
         self._threads = threads
 
-    async def run(self, job: ActiveJob | None, function: Callable[[], T]) -> T:
+    async def run[T](self, job: ActiveJob | None, function: Callable[[], T]) -> T:
         """Return the function's result. Cancelling the caller does not stop a function that is running."""
         return await self._threads.run(partial(self._call, job, function))
 
-    def submit(self, job: ActiveJob, function: Callable[[], T], then: Callable[[ActiveJob, T], None]) -> None:
+    def submit[T](self, job: ActiveJob, function: Callable[[], T], then: Callable[[ActiveJob, T], None]) -> None:
         """Like `run`, but pass the result to `then` on the event loop. The function must not raise."""
 
         def on_done(_argument: None, result: T | BaseException) -> None:
@@ -96,7 +94,7 @@ class CallbackRunner:
 
         self._threads.submit(lambda _: self._call(job, function), None, on_done)
 
-    def _call(self, job: ActiveJob | None, function: Callable[[], T]) -> T:
+    def _call[T](self, job: ActiveJob | None, function: Callable[[], T]) -> T:
         CURRENT_JOB.set(job)
         sentry.enter_scope(job)
         try:

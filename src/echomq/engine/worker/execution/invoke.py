@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from echomq._utils.event_loop import run_coroutine, run_in_thread
 from echomq._utils.interrupts import interruptible
@@ -31,8 +31,6 @@ from echomq.engine.worker.execution.dependencies import Injector
 from echomq.engine.worker.job import ActiveBatch, ActiveJob
 from echomq.engine.worker.log import LOG
 from echomq.errors import InvalidResultError, InvalidTaskError
-
-T = TypeVar("T")
 
 _NEVER_AWAITABLE: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, dict})
 """The usual types of results. These skip `inspect.isawaitable`, which is slow."""
@@ -292,7 +290,7 @@ class MiddlewareChain:
         self.has_sync_hooks = bool(self._around)
         self.has_async_hooks = bool(self._around_async)
 
-    def call_sync(self, invoker: Invoker, job: ActiveJob, context: Context, encode: Callable[[object], T]) -> T:
+    def call_sync[T](self, invoker: Invoker, job: ActiveJob, context: Context, encode: Callable[[object], T]) -> T:
         """Call a sync handler in the current thread."""
         if not self._around:
             return encode(invoker.call_sync(job, context))
@@ -303,7 +301,7 @@ class MiddlewareChain:
             results.append(encode(invoker.call_sync(job, context)))
         return results[0] if results else encode(None)
 
-    async def call_async(
+    async def call_async[T](
         self,
         invoker: Invoker,
         job: ActiveJob,

@@ -142,7 +142,7 @@ class SupervisedCommand(Command):
     def _try_lock(self, lock: int, mode: int) -> bool:
         try:
             fcntl.lockf(self._fd, mode | fcntl.LOCK_NB, 1, lock)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
         return True
 

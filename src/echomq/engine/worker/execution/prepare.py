@@ -27,7 +27,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from functools import partial
 from threading import get_ident
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Raw
 
@@ -81,9 +81,7 @@ from echomq.serialization.envelope import (
 )
 from echomq.serialization.history import add_lost_attempts
 
-T = TypeVar("T")
-
-_RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.
+_RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # A global is faster to look up than a member.
 _PROCESS: Final = TaskKind.PROCESS
 _RETRY_DELAY_S: Final = 0.2
 _CORRUPTION_LOGS: Final = defaultdict[str, LogThrottle](partial(LogThrottle, initial=10, maximum=600))
@@ -453,7 +451,7 @@ class JobPreparer:
             else:  # This job has failed, but the next one still has to follow the previous one.
                 previous.add_done_callback(lambda _: done.set_result(None))
 
-    async def _run_callbacks(self, job: ActiveJob, decode: Callable[[], T]) -> T:
+    async def _run_callbacks[T](self, job: ActiveJob, decode: Callable[[], T]) -> T:
         """Call `decode` in a thread, or raise `JobTimeoutError` after the job's timeout.
 
         The wait for a free thread does not count toward the timeout.
@@ -669,7 +667,7 @@ class _StartReporter(CoalescedRequest[ActiveJob, bool]):
         return [job.job_id not in rejected for job in jobs]
 
 
-async def retry_request(
+async def retry_request[T](
     job: ActiveJob, description: str, request: Callable[[], Awaitable[T]], *, if_corrupt: DeferAction | None = None
 ) -> T:
     """Repeat a request until it succeeds or the job is interrupted, so that an outage does not fail the job.

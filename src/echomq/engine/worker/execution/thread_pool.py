@@ -15,14 +15,11 @@ from collections import deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
 from queue import Empty, SimpleQueue
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.platforms import register_at_fork
 from echomq.engine.worker.log import LOG
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 _RETRY_DELAY_S: Final = 1.0
 _MAX_HANDOVER_S: Final = 0.001
@@ -67,7 +64,9 @@ class ThreadPool:
         self._handover: SimpleQueue[None] | None = None  # The event loop is waiting on it for a thread to wake up.
         _POOLS.add(self)
 
-    def submit(self, function: Callable[[A], T], argument: A, on_done: Callable[[A, T | BaseException], None]) -> None:
+    def submit[A, T](
+        self, function: Callable[[A], T], argument: A, on_done: Callable[[A, T | BaseException], None]
+    ) -> None:
         """Call `function(argument)` in a thread, with a copy of the current context variables.
 
         `on_done` is then called on the event loop, with the argument and the return value or exception.
@@ -101,7 +100,7 @@ class ThreadPool:
         finally:
             self._handover = None
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         """Call a function in a thread and return its result.
 
         Cancellation skips a function that is still queued, but does not stop one that is running. That function may

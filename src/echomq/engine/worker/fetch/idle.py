@@ -20,7 +20,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from heapq import heappop, heappush
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from echomq._utils.clock import SYSTEM_RANDOM, Clock
 from echomq._utils.event_loop import wait_event
@@ -38,8 +38,6 @@ from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import wake
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-
-T = TypeVar("T")
 
 NOT_WOKEN: Final = b"beat"
 """Sent in place of a wake-up count after a wait in which the worker was not woken."""
@@ -173,7 +171,7 @@ class IdleWaiter:
             return False  # `park` runs into the same error and logs it
         return not self._interrupted.is_set()
 
-    async def long_poll(self, call: Call[T], block_ms: int) -> T | None:
+    async def long_poll[T](self, call: Call[T], block_ms: int) -> T | None:
         """Fetch as soon as there are jobs. Must directly follow `prepare_long_poll`, or an interrupt could be missed.
 
         The wake-up that ended the wait is left for `take_buffered_wakeup`.

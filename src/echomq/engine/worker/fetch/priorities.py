@@ -90,7 +90,7 @@ class PriorityReader:
                     # If all priorities are 0, the queues tie anyway, so save the call that looks for lanes.
                     is_ranked = any(priorities) or any(self._pool.priorities.values())
                     return [] if priorities and is_ranked and (await shard.run(overview)).lanes else priorities
-            except (EchoMQError, TimeoutError):
+            except EchoMQError, TimeoutError:
                 self._failed_at[shard.keys.label] = shard.fetch.fetches
         # The shard cannot be read. Rank it highest, so that it fetches. If that fetch fails too, the fetcher reports
         # the error and gives up the shard's share of the slots.

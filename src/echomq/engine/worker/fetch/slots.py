@@ -35,7 +35,7 @@ import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heapreplace
-from typing import ClassVar, Final, Protocol, TypeAlias
+from typing import ClassVar, Final, Protocol
 
 from echomq._utils.event_loop import wait_event
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
@@ -46,7 +46,7 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 # With fewer slots than this, fetching half of them at a time would make the batches too small.
 _MIN_SLOTS_TO_SPLIT: Final = 64
 
-SharedCaps: TypeAlias = Mapping[frozenset[str], int]
+type SharedCaps = Mapping[frozenset[str], int]
 """How many jobs of each group of queues one process may run at a time. No queue is in two groups."""
 
 

@@ -191,7 +191,7 @@ async def warn_about_eviction(session: Session) -> None:
     while info is None:
         try:
             info = await session.aio.command("INFO", "memory") or b""
-        except (DisconnectedError, OutcomeUnknownError):
+        except DisconnectedError, OutcomeUnknownError:
             await asyncio.sleep(1)
         except EchoMQError as error:
             LOG.debug("Cannot read the server's eviction policy: %s", error)

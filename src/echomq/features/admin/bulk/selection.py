@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Final, NamedTuple, Self, TypeAlias, TypedDict
+from typing import Final, NamedTuple, Self, TypedDict
 
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
@@ -27,7 +27,7 @@ from echomq.protocol.states import StoredState
 from echomq.protocol.validation import check_step_name
 from echomq.serialization.envelope import find_undecrypted
 
-JobSelection: TypeAlias = JobFilter | str | Iterable[JobId | str]
+JobSelection = JobFilter | str | Iterable[JobId | str]
 """A filter, the text of one, or a list of job ids."""
 
 LEFT_STATE: Final = "left_state"

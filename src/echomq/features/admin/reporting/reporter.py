@@ -26,7 +26,7 @@ from contextlib import asynccontextmanager, closing, suppress
 from contextvars import copy_context
 from functools import partial
 from operator import sub
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 
@@ -83,8 +83,6 @@ from echomq.protocol.series import (
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.serialization.encryption import Keyring
 
-T = TypeVar("T")
-
 # A worker drops out of the registry after this many intervals without a report.
 _MISSED_REPORTS: Final = 10
 _INTERVALS_PER_REGISTRATION: Final = 10
@@ -132,7 +130,7 @@ class Reporter(Service):
 class CallRunner(Protocol):
     """The connection of the current thread."""
 
-    async def run(self, call: Call[T], /) -> T:
+    async def run[T](self, call: Call[T], /) -> T:
         """Run a call and return its verdict."""
 
 
@@ -185,7 +183,7 @@ class RecentOutcomes:
             self._copies.append(totals)
             self._copied_at_ms = now_ms
         for key, counts in totals.items():
-            completed, failed = map(sub, counts, self._copies[0].get(key, (0, 0)))
+            completed, failed = map(sub, counts, self._copies[0].get(key, (0, 0)), strict=False)
             if completed or failed:
                 rows.append((*key, completed, failed))
         self.rows = tuple(heapq.nlargest(_MAX_REPORTED_TASKS, rows, key=lambda row: row[2] + row[3]))
@@ -550,7 +548,7 @@ class SeriesWriter(Reporter):
             if totals == previous:
                 continue
             self._totals[task.task] = totals
-            row = list(totals) if previous is None else list(map(sub, totals, previous))
+            row = list(totals) if previous is None else list(map(sub, totals, previous, strict=False))
             row[WAIT.max], row[RUN.max] = map(_to_microseconds, self._metrics.take_peaks(task.task))
             # A job of an unknown task can have any name, even the name that is reserved for the total of all tasks.
             name = OTHER_TASKS if task.task == ALL_TASKS else task.task

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -31,8 +31,6 @@ from echomq.protocol.tags import check_tags
 from echomq.serialization.envelope import decode_envelope
 from echomq.serialization.results import decode_stored_result
 from echomq.serialization.secrets import redactor_for
-
-T = TypeVar("T")
 
 _EXAMPLE: Final = 'state:retrying task:shop.charge tag:order:12345 order_id=12345 error:"timed out"'
 _QUOTED: Final = r'"(?:[^"\\]|\\.)*+"'
@@ -280,7 +278,7 @@ def _parse_state(name: str) -> tuple[JobState, ...]:
     return _STATES[name]
 
 
-def _check_each(name: str, values: Iterable[str], check: Callable[[str], T]) -> list[T]:
+def _check_each[T](name: str, values: Iterable[str], check: Callable[[str], T]) -> list[T]:
     if isinstance(values, str) or not isinstance(values, Iterable):
         raise InvalidOptionError(name, values, f"a list, such as {['mail' if name == 'queues' else 'dead']}")
     return [check(value) for value in values]

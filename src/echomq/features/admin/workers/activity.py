@@ -266,7 +266,7 @@ def decode_report(data: bytes | None) -> WorkerReport | None:
     """Return a report, or None if it is missing or malformed."""
     try:
         return _REPORT_DECODER.decode(data or b"")
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 
@@ -274,7 +274,7 @@ def decode_task_list(data: bytes | None) -> tuple[tuple[str, ...], tuple[str, ..
     """Return the names and the aliases in a task list, or None if it is missing or malformed."""
     try:
         return _TASK_LIST_DECODER.decode(data or b"")
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

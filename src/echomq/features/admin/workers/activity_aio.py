@@ -7,7 +7,7 @@ by task for each minute.
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from echomq._utils.validation import check_number
 from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
@@ -35,8 +35,6 @@ from echomq.protocol.monitoring.calls import (
 )
 from echomq.protocol.series import ALL_TASKS, MAX_MINUTES, MINUTE_MS, covering_periods, minute_period
 from echomq.protocol.sizes import PIPELINE_SIZE
-
-T = TypeVar("T")
 
 _REPORTS_PER_CALL: Final = 100
 _MINUTES_PER_CALL: Final = 500
@@ -153,7 +151,7 @@ class AsyncActivityReader:
         batches = await self._run_batches([read_reports(batch) for batch in _split(list(keys), _REPORTS_PER_CALL)])
         return [value for batch in batches for value in batch]
 
-    async def _run_batches(self, calls: Sequence[Call[T]]) -> list[T]:
+    async def _run_batches[T](self, calls: Sequence[Call[T]]) -> list[T]:
         return await run_or_raise(self._runner, calls, pipeline_size=PIPELINE_SIZE)
 
 
@@ -166,7 +164,7 @@ async def read_marks(runner: AsyncCallRunner, namespace: str | None) -> list[Mar
     """Return the latest deploys and losses of data, oldest first, or none if their cluster node has failed."""
     try:
         return await runner.run(list_marks(namespace))
-    except (ConnectionFailedError, OutcomeUnknownError):
+    except ConnectionFailedError, OutcomeUnknownError:
         return []
 
 
@@ -174,5 +172,5 @@ async def _registered(runner: AsyncCallRunner) -> list[QueueKeys]:
     return parse_registered(await runner.run(list_queues()))
 
 
-def _split(items: Sequence[T], size: int) -> list[Sequence[T]]:
+def _split[T](items: Sequence[T], size: int) -> list[Sequence[T]]:
     return [items[start : start + size] for start in range(0, len(items), size)]

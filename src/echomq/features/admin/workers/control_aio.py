@@ -6,7 +6,7 @@ status report. The caller polls those reports until all have confirmed, or the t
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -23,7 +23,7 @@ from echomq.features.audit.aio import AsyncAuditLog
 from echomq.protocol.keys import QueueKeys, worker_key
 from echomq.protocol.monitoring.calls import ControlField, read_reports, set_control
 
-Targets: TypeAlias = str | WorkerInfo | Iterable[str | WorkerInfo]
+type Targets = str | WorkerInfo | Iterable[str | WorkerInfo]
 
 _POLL_INTERVAL_S: Final = 0.05
 
@@ -92,7 +92,7 @@ class AsyncWorkers:
         (stored,) = await self._runner.run(read_reports([self._keys(worker).stacks(worker.id)]))
         try:
             return msgspec.json.decode(stored or b"", type=StackDump)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return None
 
     def _keys(self, worker: WorkerInfo) -> QueueKeys:

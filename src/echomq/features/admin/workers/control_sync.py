@@ -7,7 +7,7 @@ status report. The caller polls those reports until all have confirmed, or the t
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -24,7 +24,7 @@ from echomq.features.audit.sync import AuditLog
 from echomq.protocol.keys import QueueKeys, worker_key
 from echomq.protocol.monitoring.calls import ControlField, read_reports, set_control
 
-Targets: TypeAlias = str | WorkerInfo | Iterable[str | WorkerInfo]
+type Targets = str | WorkerInfo | Iterable[str | WorkerInfo]
 
 _POLL_INTERVAL_S: Final = 0.05
 
@@ -93,7 +93,7 @@ class Workers:
         (stored,) = self._runner.run(read_reports([self._keys(worker).stacks(worker.id)]))
         try:
             return msgspec.json.decode(stored or b"", type=StackDump)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return None
 
     def _keys(self, worker: WorkerInfo) -> QueueKeys:

@@ -96,7 +96,7 @@ class WorkerChannel:
         if self.is_fork:  # Checked first, because a fork may have inherited the lock in its locked state.
             error = "Cannot update a job from a forked process. Use the task's original process."
             return UpdateReply(error=error, is_fork=True)
-        # A task's signal handler may raise at any call. On Python 3.14, a `with` block can then leave the lock held.
+        # A task's signal handler may raise at any call. A `with` block can then leave the lock held.
         try:
             self._lock.acquire()
             if request.run_id != self._run_id:

@@ -11,15 +11,13 @@ import threading
 from collections.abc import Coroutine, Iterable
 from concurrent.futures import Future, wait
 from contextvars import Context, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from echomq._utils.event_loop import check_monkey_patches, new_event_loop
 from echomq.engine.tasks.lifespans import Lifespan, LifespanResources
 from echomq.engine.worker.execution.dependencies import enter_lifespans
 from echomq.engine.worker.log import LOG
 from echomq.features.task_processes.ipc import SharedFlag
-
-T = TypeVar("T")
 
 
 class ProcessLifespans:
@@ -58,7 +56,7 @@ class ProcessLifespans:
         for variable, value in self._entered.result().items():
             variable.set(value)
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the event loop of the lifespans, in the caller's context, and return its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._start()).result()
 

@@ -199,7 +199,7 @@ async def test_retries_and_releases_are_sent_with_completions() -> None:
 
 @pytest.mark.parametrize(("verdict", "counter"), [(Stale, "stale"), (Gone, "stale"), (Corrupt, "corrupt")])
 async def test_unapplied_ack_is_counted_and_logged(
-    verdict: type[Stale] | type[Gone] | type[Corrupt], counter: str, caplog: pytest.LogCaptureFixture
+    verdict: type[Stale | Gone | Corrupt], counter: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     harness = AckerHarness()
     harness.queue.verdict = verdict

@@ -113,12 +113,9 @@ async def test_sync_jobs_have_own_context_variables_and_no_task(harness: Executo
 
 
 async def test_custom_task_factory_does_not_start_jobs_early(harness: ExecutorHarness) -> None:
-    def lazy_factory(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-        return asyncio.Task(coroutine, loop=loop, **options)
-
     payload = payload_for(harness.task("coroutine", lambda _: 1))
     loop = asyncio.get_running_loop()
-    loop.set_task_factory(getattr(asyncio, "eager_task_factory", lazy_factory))  # Eager tasks need Python 3.12.
+    loop.set_task_factory(asyncio.eager_task_factory)
     try:
         jobs = [harness.start(payload) for _ in range(5)]
         assert not harness.finished
