@@ -26,5 +26,5 @@ def test_every_package_is_listed() -> None:
 
 def test_referenced_classes_exist() -> None:
     source = "".join(path.read_text("utf-8") for path in SOURCE.rglob("*.py"))
-    defined = set(re.findall(r"^(?:class )?([A-Z]\w+)(?:[(:]| =)", source, re.MULTILINE))
+    defined = set(re.findall(r"^(?:class )?([A-Z]\w+)(?:[(:\[]| =)", source, re.MULTILINE))
     assert set(re.findall(r"`([A-Z][a-z]\w+)[`.]", PAGE)) - defined == set()

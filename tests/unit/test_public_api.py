@@ -81,7 +81,7 @@ def test_async_function_has_the_name_of_its_sync_twin_with_a_prefix() -> None:
         assert not is_async(twin), (owner, name)
         if inspect.iscoroutinefunction(function):
             assert rejects_await(twin) or name[1:] in LOOP_RUNNERS, (owner, name)
-            assert inspect.signature(twin) == inspect.signature(function), (owner, name)
+            assert str(inspect.signature(twin)) == str(inspect.signature(function)), (owner, name)
 
 
 def test_async_client_has_a_sync_twin_that_rejects_await() -> None:

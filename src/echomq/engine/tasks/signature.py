@@ -211,7 +211,10 @@ def _item_types(hint: object) -> tuple[object, ...] | None:
         return None
     if arguments[0] is BatchItem:
         return Any, Any
-    return typing.get_args(arguments[0]) if typing.get_origin(arguments[0]) is BatchItem else None
+    if typing.get_origin(arguments[0]) is not BatchItem:
+        return None
+    value_type, result_type = typing.get_args(arguments[0])
+    return value_type, type(None) if result_type is None else result_type  # Python does not convert a default.
 
 
 def _classify(

@@ -175,7 +175,7 @@ def nested() -> Callable[[], None]:
         (sync_task, {"name": ""}, "the name must be"),
         (sync_task, {"name": "a" * 129}, "the name must be"),
         (sync_task, {"name": 5}, "the name must be"),
-        (takes_type_variable, {}, "parameter 'value' has type ~T"),
+        (takes_type_variable, {}, "parameter 'value' has type T"),
     ],
 )
 def test_rejects_invalid_function(function: Any, options: Any, expected: str) -> None:
