@@ -44,7 +44,6 @@ SOURCE_SUFFIXES = frozenset({".py", ".lua", ".typed", ".html", ".css", ".js", ".
 VENDOR = "src/echomq/dashboard/static/vendor"
 LIBRARIES = {
     "htmx.org": {"dist/htmx.min.js": "htmx.min.js", "LICENSE": "htmx.LICENSE.txt"},
-    "idiomorph": {"dist/idiomorph-ext.min.js": "idiomorph-ext.min.js", "LICENSE": "idiomorph.LICENSE.txt"},
     "chart.js": {"dist/chart.umd.min.js": "chart.umd.min.js", "LICENSE.md": "chart.LICENSE.txt"},
     "@kurkle/color": {"LICENSE": "kurkle-color.LICENSE.txt"},  # bundled in chart.umd.min.js
 }

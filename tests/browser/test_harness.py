@@ -54,4 +54,4 @@ def test_finds_horizontal_overflow(page: Page, serve: Serve) -> None:
 def test_dashboard_loads_its_libraries(page: Page, deployment: Deployment, dashboard: Callable[..., str]) -> None:
     page.goto(dashboard(deployment.app))
     expect(page.get_by_role("main")).to_be_visible()
-    assert page.evaluate("['htmx', 'Idiomorph', 'Chart'].filter((name) => !(name in window))") == []
+    assert page.evaluate("['htmx', 'Chart'].filter((name) => !(name in window))") == []

@@ -18,6 +18,8 @@ from tests.support.workers import fast_options
 
 Serve = Callable[..., str]
 
+COUNT_REFRESHES = "window.sent = 0; addEventListener('htmx:before:request', (e) => e.defaultPrevented || sent++)"
+
 
 def row(page: Page, header: str) -> Locator:
     return page.get_by_role("row").filter(has=page.get_by_role("rowheader", name=header))
@@ -263,7 +265,7 @@ def test_live_updates_keep_input_and_can_be_paused(page: Page, app: EchoMQ, dash
     expect(page.get_by_label("Queue", exact=True)).to_have_value("mail")
 
     page.get_by_role("button", name="Live").click()
-    page.evaluate("window.sent = 0; document.addEventListener('htmx:beforeSend', () => sent++)")
+    page.evaluate(COUNT_REFRESHES)
     page.clock.run_for(10_000)
     assert page.evaluate("sent") == 0
     page.get_by_role("button", name="Live").click()
@@ -275,7 +277,7 @@ def test_slow_page_refreshes_less_often(page: Page, app: EchoMQ, dashboard: Serv
     page.clock.install(time=0)
     page.clock.pause_at(3600)
     page.goto(f"{dashboard(app)}/workers")
-    page.evaluate("window.sent = 0; document.addEventListener('htmx:beforeSend', () => sent++)")
+    page.evaluate(COUNT_REFRESHES)
     rendered_at = page.locator("main").get_attribute("data-now") or ""
     held: list[Route] = []
     page.route("**/workers", lambda route: held.append(route))  # noqa: PLW0108 - Playwright rejects built-in methods

@@ -105,6 +105,7 @@ def test_lock_file_matches_manifest() -> None:
         assert locked[f"node_modules/{name}"]["version"] == version
     shipped = {path.removeprefix("node_modules/") for path, entry in locked.items() if path and not entry.get("dev")}
     assert shipped == set(LIBRARIES)
+    assert not [path for path, entry in locked.items() if "resolved" in entry]  # The URL of someone's mirror.
 
 
 def test_wheel_built_from_sdist_needs_no_registry(tree: Path, tmp_path: Path, registry: Registry) -> None:
@@ -184,7 +185,7 @@ def test_retries_twice(tree: Path, registry: Registry) -> None:
 def test_restores_files_from_cache_unless_it_is_corrupt(tree: Path, registry: Registry) -> None:
     install_libraries(tree)
     (tree / VENDOR / "htmx.min.js").unlink()
-    (tree / ".cache/npm/idiomorph-1.0.0.tgz").write_bytes(b"truncated")
+    (tree / ".cache/npm/chart.js-1.0.0.tgz").write_bytes(b"truncated")
 
     install_libraries(tree)
     assert {path.name for path in (tree / VENDOR).iterdir()} == FILES

@@ -34,7 +34,7 @@
   syncClock();
   setInterval(() => isPaused() || updateTimes(), 1000);
 
-  // Live updates. htmx requests the page again, and idiomorph changes only what differs.
+  // Live updates. htmx requests the page again, and changes only what differs.
 
   function isPaused() {
     return liveToggle?.getAttribute("aria-pressed") === "false";
@@ -60,6 +60,7 @@
 
   // A refresh can reuse a button for another row, or turn Pause into Resume. The focus stays with what the button did.
   const CONTROLS = "form[method=post] button, a.button";
+  let focused = null;
   let focusedTarget = null;
 
   function targetOf(control) {
@@ -68,15 +69,22 @@
     return JSON.stringify([control.form.getAttribute("action"), ...[...fields].map((field) => field.value)]);
   }
 
-  document.addEventListener("htmx:beforeSwap", () => {
-    const control = document.activeElement;
-    focusedTarget = main().contains(control) && control.matches(CONTROLS) ? targetOf(control) : null;
+  document.addEventListener("htmx:before:swap", () => {
+    focused = main().contains(document.activeElement) ? document.activeElement : null;
+    focusedTarget = focused?.matches(CONTROLS) ? targetOf(focused) : null;
   });
 
-  document.addEventListener("htmx:afterSwap", () => {
+  document.addEventListener("htmx:after:swap", () => {
     const hasTarget = (control) => control.matches(CONTROLS) && targetOf(control) === focusedTarget;
     if (!focusedTarget || hasTarget(document.activeElement)) return;
     ([...main().querySelectorAll(CONTROLS)].find(hasTarget) ?? main()).focus({ preventScroll: true });
+  });
+
+  // An element loses the focus if htmx replaces it with a copy, or moves it in a browser that lacks `moveBefore`.
+  document.addEventListener("htmx:after:swap", () => {
+    if (!focused || document.activeElement !== document.body) return;
+    const isCopy = (element) => element.isEqualNode(focused);
+    (focused.isConnected ? focused : [...main().querySelectorAll(focused.localName)].find(isCopy))?.focus({ preventScroll: true });
   });
 
   // An expensive page, such as a day of charts for many queues, refreshes less often.
@@ -85,28 +93,26 @@
   let sentAt = 0;
   let restUntil = 0;
 
-  document.addEventListener("htmx:beforeSend", () => (sentAt = performance.now()));
-  document.addEventListener("htmx:beforeOnLoad", ({ detail }) => {
-    const restMs = Math.min(REST_FACTOR * (performance.now() - sentAt), MAX_REST_MS);
-    if (detail.xhr.status === 200) restUntil = performance.now() + restMs;
-  });
-
-  document.addEventListener("htmx:beforeRequest", (event) => {
+  document.addEventListener("htmx:before:request", (event) => {
     const isResting = performance.now() < restUntil;
     const isSelecting = !getSelection().isCollapsed;
-    const isLive = main().hasAttribute("hx-get"); // A refresh can remove it, which does not stop the polling.
-    if (!isLive || isResting || isPaused() || document.hidden || dialog.open || isSelecting) event.preventDefault();
+    if (isResting || isPaused() || document.hidden || dialog.open || isSelecting) event.preventDefault();
+    else sentAt = performance.now();
   });
 
-  document.addEventListener("htmx:beforeSwap", ({ detail }) => {
-    const { status, responseText } = detail.xhr;
-    const page = new DOMParser().parseFromString(responseText, "text/html");
-    detail.isError = false;
+  document.addEventListener("htmx:after:request", ({ detail }) => {
+    const restMs = Math.min(REST_FACTOR * (performance.now() - sentAt), MAX_REST_MS);
+    if (detail.ctx.response.status === 200) restUntil = performance.now() + restMs;
+  });
+
+  document.addEventListener("htmx:before:swap", (event) => {
+    const { status } = event.detail.ctx.response;
+    const page = event.detail.tasks[0].fragment; // Empty if the response has no #main.
     // A 404 replaces the page, because what it showed has been deleted.
-    detail.shouldSwap = (status === 200 || status === 404) && page.querySelector("#main[data-now]") !== null;
-    if (detail.shouldSwap || main().querySelector("[data-error]")) {
+    const isPage = (status === 200 || status === 404) && page.querySelector("#main[data-now]") !== null;
+    if (!isPage || performance.now() - aimedAt < AIM_MS) event.preventDefault();
+    if (isPage || main().querySelector("[data-error]")) {
       showProblem("");
-      if (performance.now() - aimedAt < AIM_MS) detail.shouldSwap = false;
     } else {
       const title = page.querySelector("[data-error] h1")?.textContent ?? "Cannot update this page";
       const reason = page.querySelector("[data-error-message]")?.textContent ?? "you may need to sign in again";
@@ -114,18 +120,22 @@
     }
   });
 
-  for (const name of ["htmx:sendError", "htmx:timeout"]) {
-    document.addEventListener(name, () => showProblem("Cannot reach the dashboard. Showing the last known state and retrying."));
-  }
-
-  document.addEventListener("htmx:afterSettle", syncClock);
+  document.addEventListener("htmx:error", () => showProblem("Cannot reach the dashboard. Showing the last known state and retrying."));
+  document.addEventListener("htmx:after:swap", syncClock);
   document.addEventListener("input", (event) => event.target.form?.classList.add("is-edited"));
 
-  if (window.Idiomorph) {
-    Object.assign(Idiomorph.defaults.callbacks, {
-      beforeNodeMorphed: (node) => !node.matches?.("canvas, form.is-edited, #selection, [data-suggest]"),
-      beforeAttributeUpdated: (name, node) => !(name === "open" && node.matches("details")),
-    });
+  // htmx does not update the text of a focused field. Saving the form would then submit the old value as an edit.
+  document.addEventListener("htmx:after:swap", () => {
+    const field = main().querySelector("form:not(.is-edited) input[value]:not([data-suggest]):focus");
+    if (field && field.value !== field.defaultValue) field.value = field.defaultValue;
+  });
+
+  if (window.htmx) {
+    htmx.config.morphSkip = "canvas, form.is-edited, #selection, [data-suggest]";
+    htmx.config.morphIgnore.push("open");
+    // Match elements by id or position. By default htmx looks ahead for an equal element, such as the next cell that
+    // shows 0, and then overwrites the cells that follow, along with their focus and open details.
+    htmx.config.morphScanLimit = 0;
   }
 
   // Confirmations and the loading state.
@@ -238,7 +248,7 @@
     document.querySelector("#selection [data-verb]:not([hidden]) button")?.focus();
   });
 
-  document.addEventListener("htmx:afterSwap", showTicks);
+  document.addEventListener("htmx:after:swap", showTicks);
   addEventListener("pageshow", showTicks); // After a reload, a browser may restore ticks by position, to other jobs.
 
   // Search suggestions, for the word before the cursor. They are only requested while a search field has the focus.

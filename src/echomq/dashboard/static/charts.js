@@ -193,7 +193,7 @@
 
   Chart.defaults.font.family = getComputedStyle(document.body).fontFamily;
   drawAll();
-  document.addEventListener("htmx:afterSettle", drawAll);
+  document.addEventListener("htmx:after:swap", drawAll);
   document.addEventListener("echomq:theme", drawAll);
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", drawAll);
 })();
