@@ -109,6 +109,15 @@ def test_confirming_keeps_schedules_declared_until_their_last_worker_stops(case:
     assert [name for name in NAMES if is_undeclared(case, name)] == NAMES[:1]
 
 
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_confirmations_are_deleted_with_the_last_schedule(case: Case, is_moved: bool) -> None:
+    confirm_registered(case)
+    for name in NAMES:
+        assert any(key.endswith(b":schedules_confirmed") for key in case.body.dump())
+        case.body.run(hand_over_schedule(case.keys, name, epoch=2) if is_moved else remove_schedule(case.keys, name))
+    assert not any(b":schedules_" in key for key in case.body.dump())
+
+
 @pytest.mark.parametrize("change", ["removed", "moved", "other version", "no version", "recreated", "evicted"])
 def test_change_to_a_confirmed_schedule_is_reported_at_once(case: Case, change: str) -> None:
     confirm_registered(case)

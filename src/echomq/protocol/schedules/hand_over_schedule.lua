@@ -28,6 +28,7 @@
 --@use now_ms
 --@use open_unfired
 --@use read_key
+--@use unlist_schedule
 
 local call, new_epoch = redis.call, parse_int('epoch', epoch, 0)
 local last_epoch, last_state = string.match(read_key('GET', handover_key) or '', '^(%d+) (.*)$')
@@ -51,7 +52,7 @@ if row.source then
   for _, field in ipairs(handover_fields) do
     state = state .. (row[field] or '') .. '|'
   end
-  call('ZREM', schedules_key, name)
+  unlist_schedule(schedules_key, name)
   call('DEL', record_key)
   unfired.remove(name)
 end

@@ -13,10 +13,11 @@
 -- where the health check looks for schedules that fail to create jobs.
 --@use open_unfired
 --@use read_key
+--@use unlist_schedule
 
 read_key('ZCARD', schedules_key) -- type check
 local unfired = open_unfired(schedules_key)
-local unlisted = redis.call('ZREM', schedules_key, name)
+local unlisted = unlist_schedule(schedules_key, name)
 local deleted = redis.call('DEL', record_key)
 unfired.remove(name)
 return { unlisted + deleted > 0 and 'removed' or 'gone' }
