@@ -36,7 +36,6 @@ _EXAMPLES: Final = (
     "tests/docs/test_orders_example.py::test_order_is_shipped_or_refunded",
     "tests/docs/test_support_agent_example.py::test_example_passes_its_own_tests",
     "tests/e2e/test_demo_command.py::test_prints_json_to_stdout_and_progress_to_stderr",
-    "tests/e2e/test_demo_dashboard.py::test_runs_workload_until_interrupted_and_leaves_nothing_behind",
 )
 
 
@@ -72,7 +71,7 @@ def main() -> int:
         results = [_pytest(tree, *plugin, "--before-steps", *_EXAMPLES)]
         for step in STEPS:
             step.apply(tree)
-        if broken := sorted({example for step in STEPS for example in step.examples}):
+        if broken := sorted({example for step in STEPS for example in (*step.examples, *step.slowed)}):
             results.append(_pytest(tree, *plugin, *broken))
     results.append(_pytest(release.ROOT, str(Path(__file__).parent)))
     return 0 if all(results) else 1

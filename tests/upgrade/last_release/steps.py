@@ -20,6 +20,7 @@ class Step:
         title: The bold words that start the step in the changelog.
         names: The entries that `test_names.py` finds in the last release, but not in this tree.
         examples: The tests of the last release that fail until the step is applied.
+        slowed: The tests that may miss a deadline until the step is applied. They only run after it.
         error: Text that the report of each of those failures contains.
         edits: What the step tells a user to do, as a file of the last release, a string and its replacement.
     """
@@ -27,6 +28,7 @@ class Step:
     title: str
     names: tuple[str, ...] = ()
     examples: tuple[str, ...] = ()
+    slowed: tuple[str, ...] = ()
     error: str = ""
     edits: tuple[tuple[str, str, str], ...] = ()
 
@@ -44,6 +46,12 @@ def _programs_of(*pages: str) -> tuple[str, ...]:
 
 
 STEPS: Final = (
+    Step(
+        "Keep threads if your jobs share state",
+        # The shop's workers are in its own processes, where they would run one `def` job at a time.
+        slowed=("tests/e2e/test_demo_dashboard.py::test_runs_workload_until_interrupted_and_leaves_nothing_behind",),
+        edits=(("examples/demo/shop/tasks.py", "EchoMQ(", 'EchoMQ(task_defaults={"executor": "thread"}, '),),
+    ),
     Step("Move Django's cache", names=("W002",)),
     Step(
         "Ask for the embedded server",

@@ -34,6 +34,8 @@ def details(name: str, node: ast.stmt) -> Iterator[str]:
     yield name
     match node:
         case ast.ClassDef(bases=bases):
+            if node.type_params:
+                yield f"{name} is a Generic"
             yield from (f"{name} is a {ast.unparse(base).partition('[')[0]}" for base in bases)
         case ast.Assign(value=ast.Constant() as value) | ast.AnnAssign(value=ast.Constant() as value):
             yield f"{name} = {ast.unparse(value)}"
