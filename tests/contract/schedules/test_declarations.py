@@ -10,6 +10,8 @@ from echomq.protocol.declarations.calls import declare
 from echomq.protocol.declarations.records import Declared, InEffect
 from echomq.protocol.schedules.calls import (
     confirm_schedules,
+    due_schedules,
+    fire_schedule,
     get_schedule,
     hand_over_schedule,
     list_schedules,
@@ -116,6 +118,16 @@ def test_confirmations_are_deleted_with_the_last_schedule(case: Case, is_moved: 
         assert any(key.endswith(b":schedules_confirmed") for key in case.body.dump())
         case.body.run(hand_over_schedule(case.keys, name, epoch=2) if is_moved else remove_schedule(case.keys, name))
     assert not any(b":schedules_" in key for key in case.body.dump())
+
+
+@pytest.mark.parametrize("is_fired", [False, True])
+def test_confirmations_are_deleted_if_the_last_record_is_evicted(case: Case, is_fired: bool) -> None:
+    register(case, "s", 1)
+    assert confirm(case, ["s"]) == []
+    case.body.delete([case.keys.schedule_record("s")])
+    case.body.advance(2)
+    case.body.run(fire_schedule(case.keys, "s", due_ms=0, jobs=[]) if is_fired else due_schedules(case.keys))
+    assert not any(b":schedules" in key for key in case.body.dump())
 
 
 @pytest.mark.parametrize("change", ["removed", "moved", "other version", "no version", "recreated", "evicted"])

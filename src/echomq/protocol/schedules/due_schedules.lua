@@ -23,10 +23,10 @@
 --@use now_ms
 --@use format_int
 --@use load_schedule
---@use call_in_chunks
 --@use count_before
 --@use open_unfired
 --@use read_key
+--@use unlist_schedule
 
 local REPLY_FIELDS = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'missed', 'grace_ms', 'most' }
 local call = redis.call
@@ -59,8 +59,8 @@ end
 local unfired = #corrupt > 0 and open_unfired(schedules_key)
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
-if #to_remove > 0 then
-  call_in_chunks('ZREM', schedules_key, to_remove)
+for _, name in ipairs(to_remove) do
+  unlist_schedule(schedules_key, name)
 end
 for _, name in ipairs(corrupt) do
   call('ZADD', schedules_key, 'inf', name)

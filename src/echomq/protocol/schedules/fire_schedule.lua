@@ -41,6 +41,7 @@
 --@use find_overlap
 --@use open_unfired
 --@use read_key
+--@use unlist_schedule
 
 local call, now = redis.call, now_ms()
 local count = (#ARGV - more_args_at + 1) / more_args_width
@@ -57,7 +58,7 @@ end
 local score = read_key('ZSCORE', schedules_key, name)
 if not record then
   if score then
-    call('ZREM', schedules_key, name)
+    unlist_schedule(schedules_key, name)
   end
   return { 'gone' }
 elseif not score or tonumber(score) ~= expected then
