@@ -141,7 +141,7 @@ def find_sites(code: CodeType) -> list[Site]:
         Site(
             each.offset,
             regions[index],
-            is_call_or_turn=each.opname in _CALLS or index in loop_starts,
+            is_call_or_turn=index in calls or index in loop_starts,
             is_turn=index in loop_starts,
             ends_block=index in block_ends,
             exited_managers=exits.get(index, ()),

@@ -45,8 +45,6 @@ async def serve_http(
             await asyncio.wait_for(writer.drain(), _CLIENT_TIMEOUT_S)
         except OSError, EOFError, TimeoutError, asyncio.LimitOverrunError:
             pass  # The client disconnected, was too slow or sent too much.
-        except asyncio.CancelledError:
-            pass  # The process is exiting, which asyncio should not log as an error.
         finally:
             connections.pop(writer, None)
             answering.discard(writer)

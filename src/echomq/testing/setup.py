@@ -29,7 +29,7 @@ class _LastResult[T]:
 
     def get(self, inputs: Sequence[object], compute: Callable[[], T]) -> T:
         last = self._last
-        if last is None or len(inputs) != len(last[0]) or not all(map(is_, inputs, last[0], strict=False)):
+        if last is None or len(inputs) != len(last[0]) or not all(map(is_, inputs, last[0], strict=True)):
             last = self._last = inputs, compute()
         return last[1]
 

@@ -450,7 +450,7 @@ class MiddlewareStack:
                     if requests:
                         for hook in self._send_hooks:
                             stack.enter_context(hook(requests))
-                        final = [*map(_with_headers, messages, [request.headers for request in requests], strict=False)]
+                        final = [*map(_with_headers, messages, [request.headers for request in requests], strict=True)]
                     is_sending = True
                     yield final, job_ids
                 except BaseException as error:

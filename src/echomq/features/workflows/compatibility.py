@@ -127,7 +127,7 @@ def _member_fits(source: Any, target: Any) -> bool:
 def _items_fit(source: Any, target: Any) -> bool:
     sources, targets = _item_types(source), _item_types(target)
     if _has_fixed_length(source) and _has_fixed_length(target):
-        return len(sources) == len(targets) and all(map(_fits, sources, targets, strict=False))
+        return len(sources) == len(targets) and all(map(_fits, sources, targets, strict=True))
     return not targets or all(any(_fits(item, other) for other in targets) for item in _flatten(sources))
 
 

@@ -216,7 +216,7 @@ class AsyncRerun:
         layout = await self._directory.load_stored(keys.queue)
         if self._request.from_step is not None:
             return [await self._enqueue_from_step(keys, layout, *pair) for pair in zip(jobs, copy_ids, strict=True)]
-        copies = list(map(self._copy, jobs, copy_ids, strict=False))
+        copies = list(map(self._copy, jobs, copy_ids, strict=True))
         verdicts = await self._writer.write_many(layout.route, copies, minted=range(len(jobs)))
         self.copies |= {
             job.job_id: verdict.job_id

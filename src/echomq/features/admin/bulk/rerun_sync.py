@@ -217,7 +217,7 @@ class SyncRerun:
         layout = self._directory.load_stored(keys.queue)
         if self._request.from_step is not None:
             return [self._enqueue_from_step(keys, layout, *pair) for pair in zip(jobs, copy_ids, strict=True)]
-        copies = list(map(self._copy, jobs, copy_ids, strict=False))
+        copies = list(map(self._copy, jobs, copy_ids, strict=True))
         verdicts = self._writer.write_many(layout.route, copies, minted=range(len(jobs)))
         self.copies |= {
             job.job_id: verdict.job_id
