@@ -34,6 +34,7 @@ from msgspec import inspect as info
 
 from echomq.protocol.ids import JobId
 from echomq.serialization.codecs import (
+    SCALAR_TYPES,
     DecodeHook,
     Encoding,
     InvalidValueError,
@@ -79,6 +80,7 @@ _SET_ORIGINS: Final = (set, frozenset, AbstractSet)
 _SCALARS: Final = frozenset({str, int, bool, type(None)})
 _MAPPING_ORIGINS: Final = (dict, Mapping)
 _NOT_ITERATED: Final = (str, bytes, bytearray, memoryview, Mapping, list, tuple, set, frozenset)
+_join: Final = msgspec.msgpack.encode
 
 # Parts of msgspec's messages, such as "Invalid enum value 'gold' - at `$.plan`".
 _LOCATED_MESSAGE: Final = re.compile(r"(.*?)(?: - at `(key` in `)?\$(.*)`)?", re.DOTALL)
@@ -234,41 +236,12 @@ class ValueCodec:
         Raises:
             RandomizedValueError: The encoder of a registered type returns something else each time.
         """
-        encoded_types: set[str] = set()
-        canonical = self._canonicalize(value, encoded_types)
-        if encoded_types and canonical != self._canonicalize(value, encoded_types):
-            raise RandomizedValueError(f"{' or '.join(sorted(encoded_types))} is encoded differently each time")
+        walk = _Canonicalizer(self._types, self._encode, self.encode_unchecked)
+        canonical = walk.canonicalize(value)
+        if walk.encoded_types and canonical != walk.canonicalize(value):
+            names = " or ".join(sorted(walk.encoded_types))
+            raise RandomizedValueError(f"{names} is encoded differently each time")
         return canonical
-
-    def _canonicalize(self, root: Any, encoded_types: set[str]) -> bytes:
-        join = msgspec.msgpack.encode
-
-        def canonicalize_pairs(pairs: Iterable[tuple[Any, Any]]) -> list[bytes]:
-            return sorted([join(("list", (canonicalize(key), canonicalize(item)))) for key, item in pairs])
-
-        def canonicalize(value: Any) -> bytes:
-            if type(value) in _SCALARS:
-                return join(("", (self.encode_unchecked(value),)))
-            custom = self._types.find(type(value))
-            if custom is not None and custom.encode is not None:
-                encoded_types.add(custom.name)
-                kind, parts = custom.name, [canonicalize(custom.encode(value))]
-            elif isinstance(value, dict):
-                kind, parts = "dict", canonicalize_pairs(value.items())
-            elif isinstance(value, set | frozenset):
-                kind, parts = "set", sorted(map(canonicalize, value))
-            elif isinstance(value, list | tuple):
-                kind, parts = "list", list(map(canonicalize, value))
-            elif (names := field_names(value)) is not None:
-                is_model = is_pydantic_model(type(value))
-                fields = dict(value) if is_model else {name: getattr(value, name, UNSET) for name in names}
-                kind = type(value).__name__
-                parts = canonicalize_pairs(field for field in fields.items() if field[1] is not UNSET)
-            else:
-                kind, parts = "", [self.encode_unchecked(value)]
-            return join((kind, parts))
-
-        return canonicalize(root)
 
     def _decode(self, encoded: bytes | msgspec.Raw) -> Any:
         if find_tag(encoded) is None:
@@ -425,6 +398,66 @@ class LenientCodec(ValueCodec):
             raise mismatch from mismatch.__cause__
         self._warn(self._name, mismatch.describe())
         return converted
+
+
+class _Canonicalizer:
+    """One call of `ValueCodec.canonicalize`.
+
+    Attributes:
+        encoded_types: The names of the registered types whose encoders have been called.
+    """
+
+    __slots__ = ("_encode_plain", "_encode_tagged", "_known_keys", "_types", "encoded_types")
+
+    def __init__(
+        self, types: TypeRegistry, encode_plain: Callable[[object], bytes], encode_tagged: Callable[[object], bytes]
+    ) -> None:
+        self._types = types
+        self._encode_plain = encode_plain
+        self._encode_tagged = encode_tagged
+        # The rows of a list repeat their keys. Only strings are remembered, because 1, 1.0 and True are equal.
+        self._known_keys: dict[str, bytes] = {}
+        self.encoded_types: set[str] = set()
+
+    def canonicalize(self, value: Any) -> bytes:
+        cls = type(value)
+        if cls in _SCALARS:
+            try:
+                return _join(("", (self._encode_plain(value),)))
+            except Exception as error:  # Such as a lone surrogate. `_encode_tagged` raises the usual error.
+                reraise_if_from_signal_handler(error)
+        if cls in SCALAR_TYPES:
+            return _join(("", (self._encode_tagged(value),)))
+        custom = self._types.find(cls)
+        if custom is not None and custom.encode is not None:
+            self.encoded_types.add(custom.name)
+            kind, parts = custom.name, [self.canonicalize(custom.encode(value))]
+        elif isinstance(value, dict):
+            kind, parts = "dict", self._canonicalize_pairs(value.items())
+        elif isinstance(value, set | frozenset):
+            kind, parts = "set", sorted(map(self.canonicalize, value))
+        elif isinstance(value, list | tuple):
+            kind, parts = "list", list(map(self.canonicalize, value))
+        elif (names := field_names(value)) is not None:
+            fields = dict(value) if is_pydantic_model(cls) else {name: getattr(value, name, UNSET) for name in names}
+            kind = cls.__name__
+            parts = self._canonicalize_pairs(field for field in fields.items() if field[1] is not UNSET)
+        else:
+            kind, parts = "", [self._encode_tagged(value)]
+        return _join((kind, parts))
+
+    def _canonicalize_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> list[bytes]:
+        parts, known_keys = [], self._known_keys
+        for key, item in pairs:
+            if type(key) is not str:
+                canonical_key = self.canonicalize(key)
+            elif key in known_keys:
+                canonical_key = known_keys[key]
+            else:
+                canonical_key = known_keys[key] = self.canonicalize(key)
+            parts.append(_join(("list", (canonical_key, self.canonicalize(item)))))
+        parts.sort()
+        return parts
 
 
 def decode_stored_arguments(encoded: bytes | msgspec.Raw, encoding: Encoding) -> dict[str, Any]:
