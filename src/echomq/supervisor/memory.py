@@ -9,11 +9,13 @@ of that server. They share the memory of the import, so a new fork needs less th
 See "Room for another process" in docs/reference/workers.md.
 """
 
+import os
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from echomq.engine.worker.stats import read_memory
+from echomq.features.task_processes import machine
 from echomq.features.task_processes.machine import MIB, list_children, list_descendants
 
 
@@ -100,6 +102,16 @@ def find_room(
             # largest process.
             reserved += max(0, max_memory_bytes - size, whole_bytes - size if process.is_new else 0)
     return Room(fork_bytes if is_fork else whole_bytes, max(0, free_bytes - reserved))
+
+
+def measure_with_free_bytes(fork_servers: Mapping[int, int | None]) -> tuple[dict[int, Footprint], int | None]:
+    """Return the result of `measure`, and the free memory before or after the measurement, whichever is less.
+
+    A process may exit or grow meanwhile. With a single reading, its memory could count both as its own and as free.
+    """
+    pids = [os.getpid(), *fork_servers]
+    before, footprints, after = machine.available_memory(pids), measure(fork_servers), machine.available_memory(pids)
+    return footprints, None if before is None or after is None else min(before, after)
 
 
 def measure(fork_servers: Mapping[int, int | None]) -> dict[int, Footprint]:

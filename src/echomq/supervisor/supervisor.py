@@ -51,7 +51,6 @@ from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import SiblingTable
 from echomq.errors import EmbeddedServerError, ValidationError
 from echomq.features.admin.workers.control import REPLACEMENT_HINT, DesiredState, ReportedControl
-from echomq.features.task_processes import machine
 from echomq.features.task_processes.debugging import describe_crash
 from echomq.features.task_processes.subprocesses import current_directory, describe_exit
 from echomq.supervisor import memory
@@ -204,7 +203,7 @@ class Supervisor:
         cannot both count on the same room.
         """
         live = [child for child in self._children if child.state is not ProcessState.EXITED]
-        footprints = memory.measure({child.pid: child.fork_server_pid for child in live})
+        footprints, free_bytes = memory.measure_with_free_bytes({child.pid: child.fork_server_pid for child in live})
         # A process that drains to make room frees its memory for its own replacement, and not for the others.
         in_service = {child.number for child in live if child.state <= ProcessState.REPLACING}
         making_room = self._started - in_service - {replaced_number}
@@ -225,7 +224,7 @@ class Supervisor:
         processes += [memory.ProcessMemory(memory.Footprint(0), is_new=True, is_fork=is_fork)] * len(about_to_start)
         return memory.find_room(
             processes,
-            free_bytes=machine.available_memory([os.getpid(), *footprints]),
+            free_bytes=free_bytes,
             max_memory_bytes=self._config.max_memory_bytes or 0,
             is_fork=is_fork,
         )

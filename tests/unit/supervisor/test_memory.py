@@ -5,8 +5,10 @@ import sys
 
 import pytest
 
+from echomq.features.task_processes import machine
 from echomq.features.task_processes.machine import MIB
-from echomq.supervisor.memory import Footprint, ProcessMemory, Room, find_room, measure
+from echomq.supervisor import memory
+from echomq.supervisor.memory import Footprint, ProcessMemory, Room, find_room, measure, measure_with_free_bytes
 
 FORKS = """
 import os, sys
@@ -68,3 +70,18 @@ def test_pages_that_processes_share_are_counted_once() -> None:
         [other] = {pid for pid, parent in parents.items() if parent == root.pid} - {leaf}
         fork = measure({leaf: root.pid, other: root.pid})[leaf]  # As if the root were a fork server.
         assert fork.own_bytes < 20 * MIB < 100 * MIB < fork.preloaded_bytes
+
+
+@pytest.mark.parametrize(("before", "after"), [(200, 0), (0, 200)], ids=["exits", "loads a model"])
+def test_process_that_changes_during_the_measurement_leaves_no_room(
+    before: int, after: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    used = [before]
+
+    def measure_and_change(_fork_servers: object) -> dict[int, Footprint]:
+        used.append(after)
+        return {1: Footprint(200)}
+
+    monkeypatch.setattr(memory, "measure", measure_and_change)
+    monkeypatch.setattr(machine, "available_memory", lambda _pids: 300 - used[-1])
+    assert measure_with_free_bytes({1: None}) == ({1: Footprint(200)}, 100)

@@ -376,7 +376,7 @@ class _WorkerProcess:
 
     def _create_monitors(self) -> list[Monitor]:
         monitors = [self._health.run(self._retire), self._tick(), self._crash_if_cancelled()]
-        monitors += [return_freed_memory(self._worker), report_job_memory(self._table)]
+        monitors += [return_freed_memory(self._worker), report_job_memory(self._table, self._handed_over)]
         if self._config.max_memory_bytes is not None:
             monitors.append(enforce_memory_limit(self._config.max_memory_bytes, self._reason, self._handed_over))
         if state_of(self._app).session.sync.credentials is not None:

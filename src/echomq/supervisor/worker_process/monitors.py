@@ -81,8 +81,9 @@ def _irreducible_bytes() -> int:
     return rss_bytes() - sum(sorted(TASK_PROCESS_BYTES.values())[:-1])
 
 
-async def report_job_memory(table: JobTable) -> None:
+async def report_job_memory(table: JobTable, started: asyncio.Event) -> None:
     """Keep `RUNNING_JOB_BYTES` up to date for the jobs that run in this process itself."""
+    await started.wait()  # A model that a lifespan loads must not count toward the first job.
     previous = allocated_bytes()
     sizes_at_start: dict[tuple[JobId, int], int] = {}
     while True:

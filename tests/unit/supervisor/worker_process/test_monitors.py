@@ -6,15 +6,17 @@ from unittest import mock
 import pytest
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.engine.worker.job_table import RecordState, TableField
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.stats import ConsumerHealth
 from echomq.errors import EchoMQError
 from echomq.supervisor.exit import REASON_IDLE, REASON_SIGNAL, ExitReport, WorkerExitCode
-from echomq.supervisor.worker_process import burst
+from echomq.supervisor.worker_process import burst, monitors
 from echomq.supervisor.worker_process.burst import stop_when_idle
-from echomq.supervisor.worker_process.monitors import enforce_memory_limit, run_monitors
+from echomq.supervisor.worker_process.monitors import enforce_memory_limit, report_job_memory, run_monitors
 from echomq.supervisor.worker_process.shutdown import ExitReason
 from echomq.testing import memory_app
+from tests.support.workers import until
 
 
 def consumer(fetched_at_ms: int, *, is_idle: bool = True) -> ConsumerHealth:
@@ -90,3 +92,18 @@ async def test_crashed_monitor_stops_worker(caplog: pytest.LogCaptureFixture) ->
 
     assert reason.code is WorkerExitCode.FAILED
     assert "ZeroDivisionError" in caplog.text
+
+
+async def test_model_of_a_lifespan_does_not_count_toward_the_first_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes, started, table = [50], asyncio.Event(), mock.MagicMock()
+    monkeypatch.setattr(monitors, "allocated_bytes", lambda: sum(sizes))
+    monkeypatch.setattr(monitors, "_MEMORY_CHECK_INTERVAL_S", 0.001)
+    table.records.return_value = [mock.Mock(token=1, state=RecordState.RUNNING)]
+    async with run_monitors(ExitReason(mock.Mock()), [report_job_memory(table, started)]):
+        await asyncio.sleep(0)
+        sizes.append(250)  # The lifespan's model.
+        started.set()
+        await asyncio.sleep(0)
+        sizes.append(7)  # The job's own memory.
+        await until(lambda: table.__setitem__.called)
+    table.__setitem__.assert_called_with(TableField.RUNNING_JOB_BYTES, 7)
