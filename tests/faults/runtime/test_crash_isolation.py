@@ -270,7 +270,9 @@ class TestSuspect:
             await wait_for_counts(tasks.app.ajobs("default"), completed=3)
         for job in jobs:
             assert starts(worker)[job.job_id] == 4
-            assert sum("has to run alone" in line and job.job_id in line for line in worker.log) == 1
+            # A suspect that has waited too long for its turn is put back, and logs this again for the same attempt.
+            isolations = [line for line in worker.log if "has to run alone [" in line and job.job_id in line]
+            assert {line.rpartition("attempt=")[2] for line in isolations} == {"3]"}
 
     async def test_is_cleared_by_a_release(self, server: RealServer, tasks: ModuleType, hold: Path) -> None:
         job = await tasks.wait_in_process.aenqueue(str(hold))
