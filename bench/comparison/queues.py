@@ -11,7 +11,8 @@ from redis import Redis
 
 AT_LEAST_ONCE = "At least once"
 ROOT = Path(__file__).resolve().parents[2]
-WORK_PACKAGES = ("django", "psycopg[binary]", "pillow", "pygments", "pydantic")
+# Pinned, so that all queues do the same work. Rich, which echomq needs, does not allow the faster Pygments 3.
+WORK_PACKAGES = ("django==6.1.4", "psycopg[binary]==3.3.11", "pillow==13.1.0", "pygments==2.21.1", "pydantic==2.14.4")
 
 
 class UnavailableError(Exception):
