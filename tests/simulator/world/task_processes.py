@@ -135,7 +135,7 @@ class _SimulatedTaskProcess(TaskProcess):
         return self._child.returncode is None
 
     @property
-    def has_unread_data(self) -> bool:
+    def waits_for_worker(self) -> bool:
         return False
 
     def _kill(self) -> None:

@@ -373,8 +373,8 @@ class Scaler:
                 if process not in sizes:
                     sizes[process], process.needs_check = machine.resident_bytes(process.pid), True
                 busy[process] += 1
-                # A process that has sent its result sleeps, but its job does not wait for anything.
-                computing[process] += machine.is_computing(process.pid, cpu_times) or process.has_unread_data
+                # A process also sleeps between jobs, which does not mean that its job waits for anything.
+                computing[process] += machine.is_computing(process.pid, cpu_times) or process.waits_for_worker
         max_gain = _MAX_BYTES_GAINED_PER_S * (now - began_at)
         return {
             process: RunningJob(

@@ -200,9 +200,9 @@ class TaskProcess(asyncio.Protocol):
         return not self._transport.is_closing()
 
     @property
-    def has_unread_data(self) -> bool:
-        """Whether the process has sent something, or has gone, and the event loop has yet to notice."""
-        if not self.is_connected:
+    def waits_for_worker(self) -> bool:
+        """Whether the process has no request, or has sent something or gone without the event loop noticing yet."""
+        if self._receiver is None or not self.is_connected:
             return True
         poller = select.poll()
         poller.register(self._transport.get_extra_info("socket"), select.POLLIN)

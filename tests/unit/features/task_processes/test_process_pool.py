@@ -61,6 +61,12 @@ class TestReuse:
             assert pool.pids == [pid]
 
     @pytest.mark.slow
+    async def test_process_between_jobs_waits_for_the_worker(self) -> None:
+        async with open_pool() as pool:
+            await get_pid(pool)
+            assert [process.waits_for_worker for process in pool.idle] == [True]
+
+    @pytest.mark.slow
     async def test_pool_size_is_limited(self) -> None:
         async with open_pool(2) as pool:
             pids = await asyncio.gather(*[get_pid(pool) for _ in range(6)])
