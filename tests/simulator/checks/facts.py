@@ -520,6 +520,9 @@ class Facts:
         """Return whether the worker had no fault that could delay a message of the run. Limit: worker faults."""
         return not _LEASE_FAULTS.intersection(self.fault_kinds(run))
 
+    def was_told_to_stop(self, process: str | None, by: float) -> bool:
+        return any(fault.process == process and fault.stops_at <= by for fault in self.faults)
+
     def shutdown_deadline(self, run: Run) -> float:
         """Return the earliest time at which a shutdown may interrupt a run."""
         stops = [fault.stops_at for fault in self.faults if fault.process == run.worker]

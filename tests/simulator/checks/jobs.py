@@ -117,8 +117,7 @@ def _explains(facts: Facts, job: Job, lost: Stay, error: str) -> bool:
     if run is None or run.is_undoing:
         return "lease" in error
     if "shut down" in error:
-        was_told = any(each.process == run.worker and each.stops_at <= lost.end for each in facts.faults)
-        was_cut_short = was_told and not facts.is_acknowledged(run)
+        was_cut_short = facts.was_told_to_stop(run.worker, lost.end) and not facts.is_acknowledged(run)
         return facts.starts_once(run) and (was_cut_short or run.end > facts.given_up_at(run))
     return "lease" in error and ("interrupted:" in error) == facts.starts_once(run)
 

@@ -302,8 +302,8 @@ class _Program:
 
     def _is_cut_off_by_shutdown(self, run: Run) -> bool:
         """Return whether a run has reached the shutdown's deadline, or was killed after its worker was told to stop."""
-        was_told = any(each.process == run.worker and each.stops_at <= run.end for each in self.facts.faults)
-        return run.end >= self.facts.shutdown_deadline(run) or (was_told and run.outcome == "killed")
+        was_killed = run.outcome == "killed" and self.facts.was_told_to_stop(run.worker, run.end)
+        return was_killed or run.end >= self.facts.shutdown_deadline(run)
 
     def _has_timed_out_in_outage(self) -> bool:
         """Return whether the job's error is that of a write which its timeout has ended. Limit: interrupted steps."""

@@ -107,8 +107,7 @@ def kills_during_shutdowns_cost_nothing(facts: Facts) -> Iterator[str]:
                 is_free = False
             else:
                 is_free = after.uncounted > claim.last_uncounted and after.crashes <= claim.crashes
-            was_told = any(each.process == claim.process and each.stops_at <= claim.end for each in facts.faults)
-            if is_free and not (was_told and excused < MAX_SHUTDOWN_KILLS):
+            if is_free and not (facts.was_told_to_stop(claim.process, claim.end) and excused < MAX_SHUTDOWN_KILLS):
                 yield f"{job} was not charged for its expired lease at {claim.end:.3f}"
             runs = [run for run in job.runs if facts.claim_of(run) is claim and not facts.starts_once(run)]
             if (
