@@ -203,15 +203,18 @@ class Replay:
         return self.undos.find_missing(self.journal)
 
     @cached_property
-    def last_finished(self) -> set[str]:
-        """The steps that earlier attempts have finished last: one with an undo, and one without.
+    def latest_results(self) -> set[str]:
+        """The names of the steps whose results may have made the task raise, because no step finished after them.
 
-        The former can be a step that was interrupted, and that has only finished after the job had failed.
+        A step with an undo that was interrupted can finish after the job has failed, and so hide the result that the
+        task saw last. The set therefore has the latest step with an undo, and the latest step without one.
         """
         assert self.journal is not None
         results = [step for step in self.journal.steps if step.kind is RecordKind.RESULT and not step.is_undo]
-        results.sort(key=lambda step: step.saved_at_ms)
-        return set({undo_name(step.name) in self.steps: step.name for step in results}.values())
+        names = [step.name for step in sorted(results, key=lambda step: step.saved_at_ms)]
+        with_undo = [name for name in names if undo_name(name) in self.steps]
+        without_undo = [name for name in names if undo_name(name) not in self.steps]
+        return {*with_undo[-1:], *without_undo[-1:]}
 
     def bound_earlier_undos(self, step: Record) -> int:
         """Return a record number such that the undos below it had been declared when a step got its outcome.

@@ -510,7 +510,7 @@ class SyncStepRunner:
         if replay.is_undoing and not replay.enclosing_step:
             # If the task has raised because of a step's result, and a `TaskGroup` has cancelled the other branches,
             # that result is the last one. Let those branches reach their undos before the task raises again.
-            if name in replay.last_finished:
+            if name in replay.latest_results:
                 self._let_branches_catch_up(replay.steps[name])
             self._run_undos_once_reached(before=0)
         return replay.find(name, kind)
@@ -565,16 +565,21 @@ class SyncStepRunner:
         by another branch, and do not wait.
         """
         replay, undos, branches = self._replay, self._replay.undos, self._replay.branches
+        if not branches.is_coroutine:
+            return
         assert replay.journal is not None
         before, is_main = replay.bound_earlier_undos(step), branches.is_main
         is_expected = partial(undos.expects_any, replay.journal, replay.steps, before=before, is_main=is_main)
+        if not is_expected():
+            return
+        deadline = undos.start_catching_up()
 
         def wait() -> None:
-            while is_expected() and undos.may_catch_up():
+            while is_expected() and SYSTEM_CLOCK.monotonic() < deadline:
                 SyncWaits.sleep(_MIN_POLL_S)
                 replay.check_waiting()
 
-        if branches.is_coroutine and is_expected() and undos.may_catch_up():
+        if SYSTEM_CLOCK.monotonic() < deadline:
             SyncWaits.ignore_cancellation(wait, partial(may_finish_steps, replay.attempt))
 
     def _run_undos_once_reached(self, *, before: float) -> None:

@@ -90,12 +90,11 @@ class Undos:
         self._reached_at = SYSTEM_CLOCK.monotonic()
         self._catch_up_until: float | None = None
 
-    def may_catch_up(self) -> bool:
-        """Return whether less than `CATCH_UP_S` has passed since the first call."""
-        now = SYSTEM_CLOCK.monotonic()
+    def start_catching_up(self) -> float:
+        """Start the `CATCH_UP_S` that all branches share, unless a branch has done so. Return the time of their end."""
         if self._catch_up_until is None:
-            self._catch_up_until = now + CATCH_UP_S
-        return now < self._catch_up_until
+            self._catch_up_until = SYSTEM_CLOCK.monotonic() + CATCH_UP_S
+        return self._catch_up_until
 
     def reach(self, call: StepCall) -> None:
         """Take note of a step that the task has called."""
