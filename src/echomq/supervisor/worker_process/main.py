@@ -183,13 +183,16 @@ def main(socket_fd: int, liveness_fd: int) -> int:
             template.close()
 
 
-def _decode_assignment(data: bytes) -> Assignment:
-    """Raise if the supervisor is of a release that could neither renew this process's leases nor recover its jobs."""
-    with contextlib.suppress(msgspec.ValidationError):  # Another release can have other options.
+def _decode_assignment(data: bytes, socket_fd: int) -> Assignment:
+    """Exit if the supervisor is of a release that could neither renew this process's leases nor recover its jobs."""
+    changed = "The installed version of echomq has changed since this worker started. Restart the worker."
+    try:
         assignment = msgspec.json.decode(data, type=Assignment)
-        if assignment.control_version == CONTROL_VERSION:
-            return assignment
-    raise ValidationError("The installed version of echomq has changed since this worker started. Restart the worker.")
+    except msgspec.ValidationError as error:  # Another release can have other options.
+        _exit_with_error(socket_fd, ValidationError(f"{changed} Cause: {error}"))
+    if assignment.control_version != CONTROL_VERSION:
+        _exit_with_error(socket_fd, ValidationError(changed))
+    return assignment
 
 
 def _exit_with_error(socket_fd: int, error: ValidationError) -> NoReturn:
@@ -215,10 +218,7 @@ def _receive_start(socket_fd: int, liveness_fd: int) -> _Start | None:
         return None
     dump_stack_on_crash(files.crash)
     with os.fdopen(files.assignment, "rb") as file:
-        try:
-            assignment = _decode_assignment(file.read())
-        except ValidationError as error:
-            _exit_with_error(socket_fd, error)
+        assignment = _decode_assignment(file.read(), socket_fd)
     set_process_index(assignment.index)
     return _Start(socket_fd, liveness_fd, files, assignment)
 
