@@ -279,7 +279,8 @@ def _can_split(facts: Facts, action: Action, job: Job) -> bool:
     calls = [each for older in job.lineage for run in older.runs for each in facts.effects[run.serial]]
     is_concurrent = any(each.branch for each in calls if _outermost(job, each.name) == chosen)
     was_cut_off = last.state == "dead" and any(stay.ended_by in ("reap", "release") for stay in job.stays)
-    was_cut_off |= last.state == "dead" and any(run.outcome in ("killed", "interrupted") for run in job.runs[-1:])
+    run = job.last_run(action.start)
+    was_cut_off |= last.state == "dead" and run is not None and run.outcome in ("killed", "interrupted")
     if "allow_ambiguous" not in action.event.options and (is_concurrent or was_cut_off or "checkpoint" in call.steps):
         return False
     earlier = {_outermost(job, name) for name in takewhile(chosen.__ne__, records) if not name.endswith("\tundo")}
