@@ -364,7 +364,7 @@ def _left_waiting(facts: Facts, job: Job, before: Stay, stay: Stay) -> Iterator[
     if before.state == "blocked" and stay.wait == "unblocked":
         yield from (each for each in blocked if (each.gate, each.lane) == (stay.gate, stay.lane))
     for run in job.runs:
-        if facts.claim_of(run) is stay and not _had_turn(job, stay):
+        if facts.claim_of(run) is stay and not (_had_turn(job, stay) or _may_hold_slot(facts, job, stay)):
             yield from (each for each in blocked if run.start < each.end and _competes(facts, run, each))
 
 
@@ -374,6 +374,14 @@ def _had_turn(job: Job, claim: Stay) -> bool:
     if ready.wait == "unknown":  # A worker that could not read it has passed it on.
         return _had_turn(job, next(stay for stay in reversed(earlier) if stay.state == "active"))
     return ready.wait == "unblocked" or any(stay.state == "active" for stay in earlier[-1:])
+
+
+def _may_hold_slot(facts: Facts, job: Job, claim: Stay) -> bool:
+    """Return whether a fault may have kept the job's last worker from freeing the job's slot. Limit: turns."""
+    last = next((stay for stay in reversed(job.stays[: job.stays.index(claim)]) if stay.state == "active"), None)
+    if last is None or claim.start > last.end + RESERVATION:
+        return False
+    return any(fault.process == last.process for fault in facts.worker_faults(last.end, last.end + TRANSIT))
 
 
 def _competes(facts: Facts, run: Run, stay: Stay) -> bool:
