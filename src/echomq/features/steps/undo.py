@@ -91,7 +91,7 @@ class Undos:
         self._catch_up_until: float | None = None
 
     def start_catching_up(self) -> float:
-        """Start the `CATCH_UP_S` that all branches share, unless a branch has done so. Return the time of their end."""
+        """Return the deadline that all waiting branches share. The first call sets it to `CATCH_UP_S` from now."""
         if self._catch_up_until is None:
             self._catch_up_until = SYSTEM_CLOCK.monotonic() + CATCH_UP_S
         return self._catch_up_until
