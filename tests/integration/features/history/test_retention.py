@@ -94,22 +94,25 @@ async def test_room_is_only_made_if_someone_drops_records(size_afterwards: int, 
 @pytest.mark.parametrize("policy", ["noeviction", "volatile-lru"])
 @pytest.mark.parametrize(("jobs", "mib"), [(10_000, 10), pytest.param(1_000_000, 25, marks=pytest.mark.extended)])
 async def test_small_server_never_fills(small: RealServer, policy: str, jobs: int, mib: int) -> None:
-    """Dead jobs are never dropped here. In the long run, jobs fail until they alone take more than the budget."""
-    dead = min(jobs // 100, 3000)
+    """A server with `maxmemory` keeps its dead jobs, so an operator removes them once they exceed the budget."""
     faulthandler.cancel_dump_traceback_later()  # The long run takes about seven minutes, and each wait has a timeout.
     small.execute("CONFIG", "SET", "maxmemory", str(mib * MIB), "maxmemory-policy", policy)
     async with EchoMQ(small.url) as app:
         tasks = [app.task(name=name, queue=name)(echo if name in "ab" else discard) for name in "abcd"]
         daily = app.task(name="daily", queue="a", unique=Unique(period=86_400))(echo)
         await daily.aenqueue("")
+        removed = 0
         async with running_worker(worker := Worker(app)):
-            for turn in range(jobs // 400):
+            for turn in range(1, jobs // 400 + 1):
                 text = secrets.token_hex(500)
-                calls = [(text, turn * len(tasks) < dead), *[(text, False)] * 99]
-                batches = [await task.aenqueue_many(calls) for task in tasks]
+                batches = [await task.aenqueue_many([(text, index == 0) for index in range(100)]) for task in tasks]
                 assert [await batch[-1].aresult(60) for batch in batches] == [text, text, None, None]
-        assert (worker.stats.completed, worker.stats.dead) == (jobs - dead + 1, dead)
-        assert sum([(await app.ajobs(name).counts())["dead"] for name in "abcd"]) == dead
+                if turn % 750 == 0:
+                    memory = [await app.ainspector().memory(name) for name in "abcd"]
+                    assert sum(queue.sizes["dead"] for queue in memory) > mib * MIB // 3
+                    removed += (await app.abulk().remove("state:dead")).changed
+        assert (worker.stats.completed, worker.stats.dead) == (jobs * 0.99 + 1, jobs * 0.01)
+        assert removed + sum([(await app.ajobs(name).counts())["dead"] for name in "abcd"]) == worker.stats.dead
         assert not (await daily.aenqueue("")).is_new
     stats = str(small.execute("INFO", "stats", "errorstats"))
     assert ("evicted_keys:0" in stats, "errorstat_OOM" in stats) == (True, False)
