@@ -70,6 +70,7 @@ class Stay(Record, kw_only=True):
         due: The time for which it is scheduled.
         wait: Why it is scheduled, such as "follow", or "unblocked" if a limit has let it go.
         gate: Where it is blocked or was unblocked. The name has a colon unless the rule is an operator's.
+        has_slot: Whether its limit still listed it as running, from an earlier claim, at the start of this period.
         was_ordered: Whether its enqueue or a worker had put it in the line of an ordered key by then.
         process: Whose call has put it there.
         ended_by: The transition that has taken it out.
@@ -101,6 +102,7 @@ class Stay(Record, kw_only=True):
     due: float = 0
     wait: str = ""
     gate: str = ""
+    has_slot: bool = False
     was_ordered: bool = False
     process: str
     ended_by: str = ""

@@ -364,24 +364,18 @@ def _left_waiting(facts: Facts, job: Job, before: Stay, stay: Stay) -> Iterator[
     if before.state == "blocked" and stay.wait == "unblocked":
         yield from (each for each in blocked if (each.gate, each.lane) == (stay.gate, stay.lane))
     for run in job.runs:
-        if facts.claim_of(run) is stay and not (_had_turn(job, stay) or _may_hold_slot(facts, job, stay)):
+        if facts.claim_of(run) is stay and not _had_turn(job, stay):
             yield from (each for each in blocked if run.start < each.end and _competes(facts, run, each))
 
 
 def _had_turn(job: Job, claim: Stay) -> bool:
-    """Return whether a job was unblocked for a claim, or has come straight back from another. Limit: turns."""
+    """Return whether a job was unblocked for a claim, or its limit had not yet freed its slot. Limit: turns."""
     *earlier, ready = job.stays[: job.stays.index(claim)]
-    if ready.wait == "unknown":  # A worker that could not read it has passed it on.
-        return _had_turn(job, next(stay for stay in reversed(earlier) if stay.state == "active"))
-    return ready.wait == "unblocked" or any(stay.state == "active" for stay in earlier[-1:])
-
-
-def _may_hold_slot(facts: Facts, job: Job, claim: Stay) -> bool:
-    """Return whether a fault may have kept the job's last worker from freeing the job's slot. Limit: turns."""
-    last = next((stay for stay in reversed(job.stays[: job.stays.index(claim)]) if stay.state == "active"), None)
-    if last is None or claim.start > last.end + RESERVATION:
-        return False
-    return any(fault.process == last.process for fault in facts.worker_faults(last.end, last.end + TRANSIT))
+    if claim.has_slot or ready.wait == "unblocked":
+        return True
+    claims = [stay for stay in earlier if stay.state == "active"]
+    # A worker that releases a job, or cannot read it, passes on the job's turn.
+    return bool(claims) and (ready.wait == "unknown" or earlier[-1] is claims[-1]) and _had_turn(job, claims[-1])
 
 
 def _competes(facts: Facts, run: Run, stay: Stay) -> bool:

@@ -116,6 +116,7 @@ class RecordingStore(Store):
         state = name.decode() if name != b"schedule" else "blocked" if score == inf else "scheduled"
         token, wait, detail, *_ = (row.get(b"wait", b"").decode() + "  ").split(" ")
         wait = wait if token.encode() == row.get(b"attempts") else ""
+        holders = self.get(b"%bgate:holders:%b" % (prefix, row.get(b"gate", b"")), SortedSet)
         return Stay(
             start=now,
             job_id=job_id.decode(),
@@ -129,6 +130,7 @@ class RecordingStore(Store):
             due=round(score / 1000 - EPOCH, 3) if state == "scheduled" else 0,
             wait=wait,
             gate=detail if wait in ("blocked", "unblocked") else "",
+            has_slot=holders.scores.get(job_id) == 0,
             was_ordered=b"ordered" in row,
             process=process,
             is_cancelled=b"cancelled" in row,
