@@ -49,6 +49,10 @@ class ScriptedConnection:
         assert isinstance(command, list)
         return command
 
+    def read_pipeline(self) -> list[list[bytes]]:
+        """Read the next command, and those that have arrived with it."""
+        return [self.read_command(), *iter(self._reader.gets, False)]
+
     def expect(self, *names: bytes) -> None:
         """Read commands and assert their names."""
         for name in names:

@@ -37,27 +37,38 @@ def proxy(
     fault: Callable[[Forward], bytes | None] = lambda forward: forward(),
     when: Callable[[list[bytes]], bool] = is_enqueue,
 ) -> Script:
-    """Proxy to a real server. `fault` returns the reply to the selected commands, or None to disconnect."""
+    """Proxy to a real server. `fault` returns the reply to the selected commands, or None to disconnect.
 
-    def forward(upstream: socket.socket, command: list[bytes]) -> bytes:
-        upstream.sendall(pack(command))
+    The other commands stay pipelined. With a round trip each, a long pipeline would outlast the server's scripts under
+    `--script-flush-hz`, and be resent until it timed out.
+    """
+
+    def forward(upstream: socket.socket, *commands: list[bytes]) -> bytes:
+        upstream.sendall(b"".join(map(pack, commands)))
         reader, raw = hiredis.Reader(), b""
-        while reader.gets() is False:
-            if not (data := upstream.recv(65536)):
-                raise EOFError
-            raw += data
-            reader.feed(data)
+        for _ in commands:
+            while reader.gets() is False:
+                if not (data := upstream.recv(65536)):
+                    raise EOFError
+                raw += data
+                reader.feed(data)
         return raw
 
     def script(conn: ScriptedConnection) -> None:
         with socket.socket(socket.AF_UNIX) as upstream, contextlib.suppress(EOFError):
             upstream.connect(server.unix_path)
             while True:
-                command = conn.read_command()
-                send = partial(forward, upstream, command)
-                if (reply := fault(send) if when(command) else send()) is None:
-                    return conn.half_close()
-                conn.send(reply)
+                others: list[list[bytes]] = []
+                for command in conn.read_pipeline():
+                    if not when(command):
+                        others.append(command)
+                        continue
+                    conn.send(forward(upstream, *others))
+                    others.clear()
+                    if (reply := fault(partial(forward, upstream, command))) is None:
+                        return conn.half_close()
+                    conn.send(reply)
+                conn.send(forward(upstream, *others))
 
     return script
 
