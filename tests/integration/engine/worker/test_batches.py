@@ -270,7 +270,9 @@ async def test_timeout_fails_the_jobs_without_an_outcome(app: EchoMQ, queue: str
 
     function: Any = hang_async if is_async else hang
     options: Any = {} if is_async else {"executor": "thread"}
-    task = app.batch_task(queue=queue, max_size=3, timeout=0.5, hard_timeout=NEVER, max_attempts=1, **options)(function)
+    task = app.batch_task(
+        queue=queue, max_size=3, max_wait=NEVER, timeout=0.5, hard_timeout=NEVER, max_attempts=1, **options
+    )(function)
     first, *others = await task.aenqueue_many([(1,), (2,), (3,)])
     async with running_worker(Worker(app, options=fast_options())):
         await first.aresult(timeout=WAIT_TIMEOUT_S)

@@ -168,7 +168,7 @@ async def test_halves_of_a_batch_have_the_memory_of_the_failed_call(
     if has_hook:
         app.add_middleware(SlowHook())
 
-    @app.batch_task(queue=queue, max_size=32, max_wait=0.1, backoff=0)
+    @app.batch_task(queue=queue, max_size=32, max_wait=3600, backoff=0)
     async def embed(items: list[BatchItem[int, None]]) -> None:
         sizes.append(len(items))
         _block = device.allocate(len(items))
@@ -209,7 +209,7 @@ async def test_every_hook_of_a_batch_sees_the_variables(app: EchoMQ, queue: str,
 
     app.add_middleware(CountBlocks())
 
-    @app.batch_task(queue=queue, max_size=3, max_attempts=1)
+    @app.batch_task(queue=queue, max_size=3, max_wait=3600, max_attempts=1)
     def embed(_items: list[BatchItem[int, None]]) -> None:
         fail_with(device.allocate())
 

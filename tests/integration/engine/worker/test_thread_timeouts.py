@@ -152,7 +152,7 @@ async def test_next_job_does_not_get_the_thread_local_state_of_an_interrupted_on
 
 @pytest.mark.slow
 async def test_batch_keeps_the_items_that_it_completed_before_its_timeout(app: EchoMQ, queue: str) -> None:
-    @app.batch_task(queue=queue, max_size=2, max_wait=0.5, timeout=1, hard_timeout=3600, max_attempts=1)
+    @app.batch_task(queue=queue, max_size=2, max_wait=3600, timeout=1, hard_timeout=3600, max_attempts=1)
     def spin(items: list[BatchItem[str, str]]) -> None:
         for item in items:
             while item.value == "endless":
