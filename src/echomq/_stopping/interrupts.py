@@ -41,8 +41,10 @@ from echomq._stopping.safe_points import (
     SafePointFinder,
     can_read_bytecode,
     find_event_loop,
+    find_main_task,
     is_application,
     is_between_callbacks,
+    is_loop_returning,
     runs_callbacks,
     site_of,
 )
@@ -118,7 +120,7 @@ class Interrupt:
         # The task of the job's own event loop in which the exception was raised. It is done from the start if the
         # exception was raised in a plain callback.
         self._carrier: asyncio.Future[Any] | None = None
-        self._has_cancelled_tasks = False
+        self._has_cancelled_task = False
         self._state = _State.IDLE
         self._error: BaseException | None = None
         self._finder: SafePointFinder | None = None
@@ -218,7 +220,7 @@ class Interrupt:
 
     @property
     def _is_swallowed_by_loop(self) -> bool:
-        return self._state is _State.RAISED and self._carrier is not None and self._carrier.done()
+        return self._state is _State.RAISED and (carrier := self._carrier) is not None and carrier.done()
 
     def _check_event_loop(self, _carrier: object = None) -> None:
         """Run as a callback of the job's own event loop, and have that loop end afterwards if it should."""
@@ -235,11 +237,11 @@ class Interrupt:
                     return
             else:
                 return
-            # A native loop, such as uvloop, has no frame in which to raise the exception.
-            if not (any(map(runs_callbacks, stack)) or self._has_cancelled_tasks):
-                self._has_cancelled_tasks = True
-                for task in sys.modules["asyncio"].all_tasks():
-                    task.cancel()
+            # A native loop, such as uvloop, has no frame in which to raise the exception. Its runner cancels the other
+            # tasks once the main task has ended, and a second cancellation would cut their cleanup short.
+            if not (any(map(runs_callbacks, stack)) or self._has_cancelled_task) and (task := find_main_task(stack)):
+                self._has_cancelled_task = True
+                task.cancel()
 
     def _finish(self) -> None:
         with self._lock:
@@ -252,8 +254,8 @@ class Interrupt:
         if runs_callbacks(frame):
             if self._is_committing():
                 return
-            if self._is_swallowed_by_loop and is_between_callbacks(stack := _inside_job(stack_from(frame))):
-                self._raise(stack)
+            if self._is_swallowed_by_loop:
+                self._raise_again_in_loop(_inside_job(stack_from(frame)))
         elif self._state is _State.RAISED:
             site = site_of(frame)
             if site.ends_handler and sys.exception() is self._error:
@@ -268,6 +270,13 @@ class Interrupt:
             # of a step is still wanted after a stop.
             if self._finder.is_safe(stack, keeps_result=len(stack) < len(job_stack)):
                 self.raise_if_due()
+
+    def _raise_again_in_loop(self, stack: Sequence[FrameType]) -> None:
+        __tracebackhide__ = True
+        if is_loop_returning(stack):
+            self._carrier = None  # The exception leaves the loop. Later runs of a loop belong to the cleanup.
+        elif is_between_callbacks(stack):
+            self._raise(stack)
 
     def _start_sampling(self, interval_s: float) -> None:
         # A separate thread samples the job's stack, to find out which library calls are taking too long.

@@ -385,13 +385,21 @@ def find_event_loop(stack: Sequence[FrameType]) -> Any:
     return None
 
 
+def find_main_task(stack: Sequence[FrameType]) -> Any:
+    """Return the task that `asyncio.run` or `uvloop.run` is waiting for, or None."""
+    return next((frame.f_locals.get("task") for frame in stack if _is_method(frame, "Runner.run")), None)
+
+
 def is_between_callbacks(stack: Sequence[FrameType]) -> bool:
     """Return whether a thread is at the safe point of its event loop, and that loop is not about to return anyway."""
-    if not (runs_callbacks(stack[0]) and site_of(stack[0]).is_turn):
-        return False
     # A finished future has scheduled the callback that stops the loop. Left behind, that would stop the next run.
+    return runs_callbacks(stack[0]) and site_of(stack[0]).is_turn and not is_loop_returning(stack)
+
+
+def is_loop_returning(stack: Sequence[FrameType]) -> bool:
+    """Return whether the event loop whose iteration begins the stack has finished the future that it was to run."""
     callers = [frame for frame in stack[1:3] if _is_method(frame, "BaseEventLoop.run_until_complete")]
-    return not any(frame.f_locals["future"].done() for frame in callers)
+    return any(frame.f_locals["future"].done() for frame in callers)
 
 
 class _History:

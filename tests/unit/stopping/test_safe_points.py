@@ -297,6 +297,40 @@ def test_event_loop_leaves_time_to_clean_up(main: str, body: str, expected: str)
     assert run_until_stopped(f"{body}\nraise Stop", module=f"async def main():\n  {main}")[0] == expected.split()
 
 
+@pytest.mark.parametrize(
+    "call", ["work()", "asyncio.create_task(work())", "asyncio.gather(work())"], ids=["main", "awaited", "gathered"]
+)
+@pytest.mark.parametrize(
+    ("start", "cleanup"),
+    [
+        ("kept = asyncio.create_task(other_task()); await asyncio.sleep(0)", "pass"),
+        ("kept = generator(); await anext(kept)", "pass"),
+        ("pass", "run(close())"),
+    ],
+    ids=["other task", "generator", "second loop"],
+)
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+def test_stop_that_has_left_the_event_loop_spares_the_cleanup(loop: str, call: str, start: str, cleanup: str) -> None:
+    pytest.importorskip(loop)
+    module = f"""
+from {loop} import run
+async def close(): await asyncio.sleep(0.1); log('closed')
+async def work(): stop(); log('work')
+async def other_task():
+  try: await asyncio.sleep(60)
+  finally: await close()
+async def generator():
+  try: yield
+  finally: await close()
+async def main():
+  global kept
+  {start}
+  await {call}
+"""
+    body = f"try: run(main())\nexcept asyncio.CancelledError: raise Stop\nfinally: {cleanup}"
+    assert run_until_stopped(body, module=module, grace_s=0.2)[0] == ["closed"]
+
+
 @pytest.mark.parametrize("borrower", BORROWERS)
 @pytest.mark.parametrize(
     "get", ["fetch", "functools.partial(next, map(len, map(str, iter(stop, 0))))"], ids=["python", "native"]
