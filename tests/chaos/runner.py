@@ -173,7 +173,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help="the scenarios to run (default: all)")
     parser.add_argument("--mode", choices=_MODES, help="run only without or only with the module (default: both)")
     parser.add_argument("--times", type=int, default=1, help="runs per scenario and mode")
-    parser.add_argument("--jobs", type=int, default=2 * (os.cpu_count() or 1), help="runs at the same time")
+    parser.add_argument("--jobs", type=int, default=os.process_cpu_count(), help="runs at once; one for each core")
     parser.add_argument("--json", action="store_true", help="end the output with the results as one line of JSON")
     parser.add_argument("--output", type=Path, default=Path("build/chaos"), help="where failed runs keep their logs")
     parser.add_argument("--remove-fencing", action="store_true", help="accept stale tokens; black-hole must then fail")
