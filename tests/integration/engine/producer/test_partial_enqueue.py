@@ -1,12 +1,10 @@
 """A bulk enqueue that fails partway reports what was enqueued, so that the rest can be retried safely."""
 
-import contextlib
-import socket
+import itertools
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-import hiredis
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, OutcomeUnknownError, PartialEnqueueError
@@ -14,7 +12,8 @@ from echomq._utils.errors import WrongTypeError
 from echomq.protocol import NewJob
 from echomq.protocol.queries.records import StoredJob
 from echomq.tasks import Task
-from tests.faults.connector.scripted_server import Script, ScriptedConnection, scripted_server
+from tests.faults.connector.scripted_server import Script, scripted_server
+from tests.integration.engine.producer.test_enqueue_retry import lose_reply, lose_request, proxy
 from tests.support.servers import RealServer, valkey_server
 
 BATCH_SIZE = 780
@@ -30,40 +29,18 @@ def server() -> Iterator[RealServer]:
         yield started
 
 
-def proxy(server: RealServer, *, cut_after: int | None = None, is_applied: bool = False) -> Script:
-    """Proxy to a real server, and disconnect after `cut_after` enqueue calls.
+def disconnect_after(server: RealServer, calls: int, *, is_applied: bool = False) -> Script:
+    """Proxy to a real server, and disconnect after this many enqueue calls.
 
     With `is_applied`, the next call still reaches the server and only its reply is lost.
     """
+    numbers = itertools.count()
 
-    def forward(upstream: socket.socket, command: list[bytes]) -> bytes:
-        """Return the raw reply."""
-        upstream.sendall(b"*%d\r\n" % len(command) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in command))
-        reader, raw = hiredis.Reader(), b""
-        while reader.gets() is False:
-            if not (data := upstream.recv(65536)):
-                raise EOFError
-            raw += data
-            reader.feed(data)
-        return raw
+    def is_past_the_limit(command: list[bytes]) -> bool:
+        is_enqueue = command[0] in (b"EVALSHA", b"EVAL") and any(MARKER in arg for arg in command[-4:])
+        return is_enqueue and next(numbers) >= calls
 
-    def script(conn: ScriptedConnection) -> None:
-        calls_left = cut_after
-        with socket.socket(socket.AF_UNIX) as upstream, contextlib.suppress(EOFError):
-            upstream.connect(server.unix_path)
-            while True:
-                command = conn.read_command()
-                is_enqueue = command[0] in (b"EVALSHA", b"EVAL") and any(MARKER in arg for arg in command[-4:])
-                if is_enqueue and calls_left == 0 and not is_applied:
-                    return conn.half_close()
-                raw = forward(upstream, command)
-                if is_enqueue and calls_left is not None:
-                    if calls_left == 0:
-                        return conn.half_close()
-                    calls_left -= 1
-                conn.send(raw)
-
-    return script
+    return proxy(server, lose_reply if is_applied else lose_request, when=is_past_the_limit)
 
 
 def define_note(app: EchoMQ, queue: str) -> Task[..., None]:
@@ -89,7 +66,7 @@ async def test_remaining_messages_can_be_enqueued_after_disconnect(
     server: RealServer, queue: str, scenario: str, is_applied: bool
 ) -> None:
     items, calls, batch_size = SCENARIOS[scenario]
-    with scripted_server(proxy(server, cut_after=calls, is_applied=is_applied), proxy(server)) as peer:
+    with scripted_server(disconnect_after(server, calls, is_applied=is_applied), proxy(server)) as peer:
         async with EchoMQ(peer.url, connection=OPTIONS, enqueue_retry_timeout=0) as app:
             note = define_note(app, queue)
             inputs = items(note)
@@ -123,7 +100,7 @@ async def test_remaining_messages_can_be_enqueued_after_disconnect(
 @pytest.mark.slow
 def test_remaining_raw_jobs_can_be_enqueued_after_disconnect(server: RealServer, queue: str) -> None:
     with (
-        scripted_server(proxy(server, cut_after=1), proxy(server)) as peer,
+        scripted_server(disconnect_after(server, 1), proxy(server)) as peer,
         EchoMQ(peer.url, connection=OPTIONS, enqueue_retry_timeout=0) as app,
     ):
         jobs = app.jobs(queue)
