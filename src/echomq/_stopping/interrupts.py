@@ -119,8 +119,8 @@ class Interrupt:
         self._is_committing = is_committing
         # The task of the job's own event loop in which the exception was raised. It is done from the start if the
         # exception was raised in a plain callback.
-        self._carrier: asyncio.Future[Any] | None = None
-        self._has_cancelled_task = False
+        self._interrupted_task: asyncio.Future[Any] | None = None
+        self._has_cancelled_main = False
         self._state = _State.IDLE
         self._error: BaseException | None = None
         self._finder: SafePointFinder | None = None
@@ -207,9 +207,9 @@ class Interrupt:
         with self._lock:
             self._state, self.has_raised = _State.RAISED, True
             if can_read_bytecode():
-                self._carrier = _find_carrier(stack)
-                if self._carrier is not None:
-                    self._carrier.add_done_callback(self._check_event_loop)
+                self._interrupted_task = _find_interrupted_task(stack)
+                if self._interrupted_task is not None:
+                    self._interrupted_task.add_done_callback(self._check_event_loop)
                 self._watch_cleanup(stack)
         self._on_raise()
         raise self._error.with_traceback(None)
@@ -220,9 +220,10 @@ class Interrupt:
 
     @property
     def _is_swallowed_by_loop(self) -> bool:
-        return self._state is _State.RAISED and (carrier := self._carrier) is not None and carrier.done()
+        task = self._interrupted_task  # Read once, because the job's thread may clear it.
+        return self._state is _State.RAISED and task is not None and task.done()
 
-    def _check_event_loop(self, _carrier: object = None) -> None:
+    def _check_event_loop(self, _task: object = None) -> None:
         """Run as a callback of the job's own event loop, and have that loop end afterwards if it should."""
         with self._lock:
             if self._thread_id != threading.get_ident() or not self._is_allowed or self._is_committing():
@@ -239,13 +240,13 @@ class Interrupt:
                 return
             # A native loop, such as uvloop, has no frame in which to raise the exception. Its runner cancels the other
             # tasks once the main task has ended, and a second cancellation would cut their cleanup short.
-            if not (any(map(runs_callbacks, stack)) or self._has_cancelled_task) and (task := find_main_task(stack)):
-                self._has_cancelled_task = True
+            if not (any(map(runs_callbacks, stack)) or self._has_cancelled_main) and (task := find_main_task(stack)):
+                self._has_cancelled_main = True
                 task.cancel()
 
     def _finish(self) -> None:
         with self._lock:
-            self._state, self._finder, self._carrier = _State.DONE, None, None
+            self._state, self._finder, self._interrupted_task = _State.DONE, None, None
             self._tracer.close()
 
     def _on_instruction(self, frame: FrameType) -> None:
@@ -255,7 +256,7 @@ class Interrupt:
             if self._is_committing():
                 return
             if self._is_swallowed_by_loop:
-                self._raise_again_in_loop(_inside_job(stack_from(frame)))
+                self._raise_again_unless_loop_returns(_inside_job(stack_from(frame)))
         elif self._state is _State.RAISED:
             site = site_of(frame)
             if site.ends_handler and sys.exception() is self._error:
@@ -271,10 +272,11 @@ class Interrupt:
             if self._finder.is_safe(stack, keeps_result=len(stack) < len(job_stack)):
                 self.raise_if_due()
 
-    def _raise_again_in_loop(self, stack: Sequence[FrameType]) -> None:
+    def _raise_again_unless_loop_returns(self, stack: Sequence[FrameType]) -> None:
         __tracebackhide__ = True
         if is_loop_returning(stack):
-            self._carrier = None  # The exception leaves the loop. Later runs of a loop belong to the cleanup.
+            # The exception is leaving the loop. Any later run of a loop is cleanup, and must be allowed to finish.
+            self._interrupted_task = None
         elif is_between_callbacks(stack):
             self._raise(stack)
 
@@ -333,7 +335,7 @@ def _inside_call(stack: list[FrameType]) -> list[FrameType]:
     return [*takewhile(lambda frame: frame.f_code is not _BOUNDARY, stack)]
 
 
-def _find_carrier(stack: Sequence[FrameType]) -> "asyncio.Future[Any] | None":
+def _find_interrupted_task(stack: Sequence[FrameType]) -> "asyncio.Future[Any] | None":
     """Return a future that is done once the job's own event loop has caught an exception that is raised now."""
     if (loop := find_event_loop(stack)) is None or not loop.is_running():
         return None
