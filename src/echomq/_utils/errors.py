@@ -228,6 +228,15 @@ class OverloadedError(ConnectionFailedError):
     is_transient = True
 
 
+class OutboxUnavailableError(ConnectionFailedError):
+    """The call has to look for earlier jobs in the outbox table, but the database has failed."""
+
+    is_transient = True
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"Cannot look for unsent jobs in the outbox, because the database is unavailable: {reason}")
+
+
 class RequiresResp3Error(ConnectionFailedError):
     """Pub/sub requires RESP3, but the connection uses RESP2."""
 

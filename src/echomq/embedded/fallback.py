@@ -1,7 +1,8 @@
 """Decide whether a producer that has no URL, and has not asked for the embedded server, may send jobs there.
 
 A process in production that lacks its URL would store jobs that no worker ever sees. The embedded server is therefore
-only a fallback while a worker is using it, or while Django's `DEBUG` is on.
+only a fallback while a worker is using it, or while Django's `DEBUG` is on. Without `DEBUG`, a Django worker refuses it
+too, because that worker would run tasks against the production database from a queue that nobody else can see.
 
 Each worker holds a lock file of its own in the state directory, which the kernel releases even after a kill. One shared
 lock would not do: only an exclusive lock can test for it, so two producers would mistake each other for a worker.
@@ -25,11 +26,18 @@ def announce_worker(state_dir: Path, *, is_fallback: bool) -> Iterator[None]:
     """Let producers see that a worker is using the server, until the block ends. Does not start the server.
 
     Raises:
-        InvalidUrlError: With `is_fallback`, the project has a URL in a Django setting that has no effect.
+        InvalidUrlError: With `is_fallback`, this is a Django project without `DEBUG`, or with a URL in a setting that
+            has no effect.
         EmbeddedServerError: The embedded server cannot run here.
     """
     if is_fallback:
         _reject_misplaced_url()
+        if not _django_setting("DEBUG", default=True):
+            raise InvalidUrlError(
+                "it is not set, and Django's DEBUG is off. Set the environment variable ECHOMQ_URL to your server. To"
+                " use the embedded server instead, set ECHOMQ_EMBEDDED=1",
+                "ECHOMQ_URL",
+            )
     require_package()
     paths = ServerPaths.for_state_dir(state_dir)
     paths.prepare()
@@ -75,7 +83,7 @@ def _reject_misplaced_url() -> None:
         )
 
 
-def _django_setting(name: str) -> object:
+def _django_setting(name: str, *, default: object = None) -> object:
     """Return a setting if Django is in use, even for an application that `echomq.contrib.django` has not created."""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
-    return getattr(settings, name, None) if settings is not None and settings.configured else None
+    return getattr(settings, name, default) if settings is not None and settings.configured else default

@@ -59,11 +59,11 @@ from echomq.features.queue_clients.lanes_sync import Lanes
 from echomq.features.schedules.aio import AsyncSchedules
 from echomq.features.schedules.sync import Schedules
 from echomq.features.sharding.counts import RecentShardCounts, ShardCounts
-from echomq.features.transactions.database import GuardedDatabase
 from echomq.features.transactions.deferred import DeferredSends
 from echomq.features.transactions.producer import OutboxProducer
 from echomq.features.transactions.relay import Relay
 from echomq.features.transactions.sender import RowSender
+from echomq.features.transactions.servers import ServerTags
 from echomq.features.workflows.backend import ClientWorkflowBackend
 from echomq.features.workflows.handle import WorkflowHandle, WorkflowStatus
 from echomq.features.workflows.queue_aio import AsyncWorkflows
@@ -139,13 +139,14 @@ class ClientBackend:
             find_elsewhere=self.sync.directory.find_elsewhere,
             publishes_events=settings.publishes_events,
         )
+        self._server_tags = ServerTags(self.sync.runner, sessions)
         self._outbox = OutboxProducer(
             self._row_sender,
+            self._server_tags,
             sessions,
             self.sync.directory,
             self.middleware,
             mint_many=self.sync.producer.minter.mint_many,
-            add_markers=self.sync.shared.add_markers,
             check_references=self.sync.references.check,
         )
         self.subscription = partial(Subscription, sessions, self.sync.directory.list_keys)
@@ -163,11 +164,9 @@ class ClientBackend:
         return self._outbox
 
     def create_relays(self) -> list[Relay]:
-        """Return a relay for each database with an outbox table."""
+        """Return a relay for each database that has, or may have, an outbox table."""
         databases = self.middleware.outbox_databases if self.get_outbox() else ()
-        return [
-            Relay(GuardedDatabase(create), self._row_sender, self.middleware, self.sessions) for create in databases
-        ]
+        return [Relay(each, self._row_sender, self._server_tags, self.middleware, self.sessions) for each in databases]
 
     def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
         """Return the job's terminal state, or the reason why it has none at the timeout.

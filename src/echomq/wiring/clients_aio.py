@@ -19,7 +19,7 @@ from typing import Any, Protocol
 
 from echomq._stopping.interrupts import shield
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import task_mismatch_error
+from echomq._utils.errors import OutboxUnavailableError, task_mismatch_error
 from echomq.engine.producer.aio import AsyncJobWriter
 from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.session import SessionManager
@@ -345,7 +345,12 @@ class AsyncClients:
         started, awaited = SYSTEM_CLOCK.monotonic(), handle
         outcome = await self._backend.await_finished(handle, remaining_ms)
         if isinstance(outcome, Gone):
-            outcome, awaited = await self._requests.wait_for_missing(handle, started, remaining_ms)
+            try:
+                outcome, awaited = await self._requests.wait_for_missing(handle, started, remaining_ms)
+            except OutboxUnavailableError:
+                if (finished := await self._search_histories(handle)) is None:
+                    raise
+                outcome = finished
         if isinstance(outcome, Gone | Removed):
             await self.check_not_moved(awaited)
         if isinstance(outcome, Gone):

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 from echomq._stopping.interrupts import shield
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import task_mismatch_error
+from echomq._utils.errors import OutboxUnavailableError, task_mismatch_error
 from echomq.engine.producer.sync import SyncJobWriter
 from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.session import SessionManager
@@ -344,7 +344,12 @@ class SyncClients:
         started, awaited = SYSTEM_CLOCK.monotonic(), handle
         outcome = self._backend.wait_finished(handle, remaining_ms)
         if isinstance(outcome, Gone):
-            outcome, awaited = self._requests.wait_for_missing(handle, started, remaining_ms)
+            try:
+                outcome, awaited = self._requests.wait_for_missing(handle, started, remaining_ms)
+            except OutboxUnavailableError:
+                if (finished := self._search_histories(handle)) is None:
+                    raise
+                outcome = finished
         if isinstance(outcome, Gone | Removed):
             self.check_not_moved(awaited)
         if isinstance(outcome, Gone):

@@ -1,8 +1,6 @@
 """The `echomq outbox` commands.
 
-The *outbox* is a table in the application's SQL database, to which a job is written in the same transaction as the
-application's data. A *relay*, which normally runs in each worker, sends the table's rows to the Valkey server. A
-*failed* job is a row that the server has rejected.
+A *failed* job is a row of the outbox that the server has rejected. A row's *server* is the hash of an address.
 
 These commands import the application, because only the application knows how to connect to its database.
 """
@@ -22,15 +20,19 @@ from echomq.cli.options import JsonOption, LimitOption, YesOption
 from echomq.cli.output import Record, confirm, format_timestamp, notice, notice_truncated, print_record, print_table
 from echomq.errors import EchoMQError
 from echomq.features.transactions.relay import Relay
+from echomq.features.transactions.table import Selection
 from echomq.protocol.ids import JobId
 from echomq.supervisor.worker_process.loader import load_app
 
-group = command_group("outbox", "Inspect the transactional outbox, and retry or drop the jobs that cannot leave it.")
+group = command_group(
+    "outbox", "Inspect the transactional outbox, and retry, adopt or drop the jobs that cannot leave it."
+)
 
 _AppOption = Annotated[
     str, typer.Option("--app", envvar="ECHOMQ_APP", metavar="APP", help="The application, as package.module:attribute.")
 ]
 _IdsArgument = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Job ids. Default: all failed jobs.")]
+_DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only count the jobs.")]
 
 
 @command(group, "list", examples=["echomq outbox list --app tasks:app", "echomq outbox list --failed --app tasks:app"])
@@ -41,7 +43,7 @@ def list_rows(
     limit: LimitOption = 100,
     json: JsonOption = False,
 ) -> None:
-    """List the jobs that no worker has relayed yet, oldest first. Does not contact the server."""
+    """List the jobs that no worker has relayed yet, oldest first, for any server. Does not contact a server."""
     with _open_relays(app) as relays:
         found = [row for relay in relays for row in relay.pending(limit + 1, failed_only=failed)]
     rows: list[Record] = [
@@ -50,6 +52,7 @@ def list_rows(
             "queue": row.queue,
             "task": row.name,
             "created_at": format_timestamp(row.created_at_ms),
+            "server": row.server or None,
             "failures": row.failures,
             "error": redact(row.error),
         }
@@ -65,12 +68,38 @@ def list_rows(
 @command(group, examples=["echomq outbox retry --app tasks:app", "echomq outbox retry JOB0NgWefAEJfs --app tasks:app"])
 def retry(ids: _IdsArgument = None, *, app: _AppOption, json: JsonOption = False) -> ExitCode:
     """Send failed jobs now. Workers try each of them at least once a minute. Exits with code 1 if any fails again."""
-    job_ids = [str(JobId.parse(job_id)) for job_id in ids or ()]
+    selection = _select_failed(ids)
     with _open_relays(app) as relays:
-        _list_failed(relays, job_ids)  # Raises if ids were given but none of them is a failed job.
-        sent = sum(relay.retry(job_ids) for relay in relays)
-        remaining = sum(relay.count_failed(job_ids) for relay in relays)
+        _list_selected(relays, selection)  # Raises if ids were given but none of them is a failed job.
+        sent = sum(relay.send(selection) for relay in relays)
+        remaining = sum(len(relay.select(selection)) for relay in relays)
     print_record({"sent": sent, "failed": remaining}, json=json)
+    return ExitCode.FAILED if remaining else ExitCode.OK
+
+
+@command(group, examples=["echomq outbox adopt 5f3a09c1 --app tasks:app"])
+def adopt(
+    server: Annotated[str, typer.Argument(metavar="SERVER", help="The hash that `echomq doctor` shows.")],
+    *,
+    app: _AppOption,
+    dry_run: _DryRunOption = False,
+    yes: YesOption = False,
+    json: JsonOption = False,
+) -> ExitCode:
+    """Send the jobs that were stored for another server to this one. Exits with code 1 if any remain.
+
+    A job that has already run on the other server runs again. Later jobs for that server are not affected.
+    """
+    selection = _select_server(server)
+    with _open_relays(app) as relays:
+        count = sum(map(len, _list_selected(relays, selection)))
+        if dry_run:
+            print_record({"would_adopt": count}, json=json)
+            return ExitCode.OK
+        confirm(f"run {pluralize(count, 'job')} here, even if server {selection.server} has run them", yes=yes)
+        sent = sum(relay.send(selection) for relay in relays)
+        remaining = sum(len(relay.select(selection)) for relay in relays)
+    print_record({"sent": sent, "remaining": remaining}, json=json)
     return ExitCode.FAILED if remaining else ExitCode.OK
 
 
@@ -82,24 +111,43 @@ def drop(
     ids: _IdsArgument = None,
     *,
     app: _AppOption,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the jobs.")] = False,
+    server: Annotated[
+        str | None, typer.Option("--server", metavar="SERVER", help="Drop all jobs for this other server instead.")
+    ] = None,
+    dry_run: _DryRunOption = False,
     yes: YesOption = False,
     json: JsonOption = False,
 ) -> None:
     """Delete failed jobs from the outbox. They never run."""
-    job_ids = [str(JobId.parse(job_id)) for job_id in ids or ()]
+    if ids and server is not None:
+        raise CommandError("pass either job ids or --server", ExitCode.USAGE)
+    selection = _select_failed(ids) if server is None else _select_server(server)
     with _open_relays(app) as relays:
-        listed = _list_failed(relays, job_ids)  # The jobs that fail during the prompt stay.
+        listed = _list_selected(relays, selection)  # The jobs that fail during the prompt stay.
         if (count := sum(map(len, listed))) and not dry_run:
             confirm(f"drop {pluralize(count, 'job')} from the outbox", yes=yes)
-            count = sum(relay.drop(job_ids, row_ids) for relay, row_ids in zip(relays, listed, strict=True))
+            count = sum(relay.drop(selection, row_ids) for relay, row_ids in zip(relays, listed, strict=True))
     print_record({"would_drop" if dry_run else "dropped": count}, json=json)
 
 
-def _list_failed(relays: list[Relay], job_ids: list[str]) -> list[set[int]]:
-    listed = [relay.list_failed(job_ids) for relay in relays]
-    if job_ids and not any(listed):
-        raise CommandError(f"the outbox has no failed job with the id {' or '.join(job_ids)}")
+def _select_failed(ids: list[str] | None) -> Selection:
+    return Selection([str(JobId.parse(job_id)) for job_id in ids or ()])
+
+
+def _select_server(server: str) -> Selection:
+    if not (tag := server.strip().lower()):
+        raise CommandError("the server is empty", ExitCode.USAGE)
+    return Selection(server=tag)
+
+
+def _list_selected(relays: list[Relay], selection: Selection) -> list[set[int]]:
+    if selection.server is not None and relays[0].is_own(selection.server):
+        raise CommandError(f"{selection.server} is this server, whose jobs the workers relay", ExitCode.USAGE)
+    listed = [relay.select(selection) for relay in relays]
+    if selection.job_ids and not any(listed):
+        raise CommandError(f"the outbox has no failed job with the id {' or '.join(selection.job_ids)}")
+    if selection.server is not None and not any(listed):
+        raise CommandError(f"the outbox has no job for the server {selection.server}")
     return listed
 
 
@@ -107,7 +155,8 @@ def _list_failed(relays: list[Relay], job_ids: list[str]) -> list[set[int]]:
 def _open_relays(target: str) -> Iterator[list[Relay]]:
     with ExitStack() as stack:
         app = stack.enter_context(closing(load_app(target)))
-        if not (relays := [stack.enter_context(closing(relay)) for relay in state_of(app).backend.create_relays()]):
+        relays = [stack.enter_context(closing(relay)) for relay in state_of(app).backend.create_relays()]
+        if not (relays := [relay for relay in relays if relay.is_in_use()]):
             raise CommandError(f"{target} has no transactional outbox", ExitCode.USAGE)
         try:
             yield relays

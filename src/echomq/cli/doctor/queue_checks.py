@@ -19,7 +19,7 @@ from echomq.connector.address import Address
 from echomq.features.admin.inspection.health import MAX_OUTBOX_LAG_S, describe_unready, group_findings
 from echomq.features.admin.inspection.merged_sync import merge_memory
 from echomq.features.history.budget import WARNING_SHARE, ServerMemory
-from echomq.features.transactions.producer import USE_MARKER
+from echomq.features.transactions.servers import USE_MARKER
 from echomq.protocol.keys import workers_key
 from echomq.protocol.retention.calls import measure_records, retention_policy
 from echomq.protocol.retention.records import QueueMemory, RetainedKind
@@ -214,6 +214,15 @@ def check_outbox(app: EchoMQ) -> Iterator[Finding]:
         yield problem("outbox", lag, "Check the workers' logs, and: echomq outbox list --app APP", lag=lag_s)
     elif error is None and not failed:
         yield ok("outbox", f"Workers relay the outbox, with a lag of {lag_s:.1f}s.", lag=lag_s)
+    for server, count in {server: count for status in statuses for server, count in status.unrelayed.items()}.items():
+        yield problem(
+            "outbox",
+            f"The outbox has {pluralize(count, 'job')} for the unknown server {server}, which no worker relays.",
+            f"If that was an address of this deployment: echomq outbox adopt {server} --app APP. If it belongs to a"
+            f" deployment that is gone: echomq outbox drop --server {server} --app APP",
+            server=server,
+            unrelayed=count,
+        )
 
 
 def _check_unrelayed_outbox(app: EchoMQ) -> Iterator[Finding]:

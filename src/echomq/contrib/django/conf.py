@@ -126,8 +126,10 @@ def parse_texts(options: Mapping[str, Any], hints: Mapping[str, Any], *, needs_u
     return {name: parse(name, value) for name, value in options.items()}
 
 
-def _outbox_aliases(config: Mapping[str, Any]) -> list[str]:
-    """Return the databases that should have an outbox table."""
+def _outbox_aliases(config: Mapping[str, Any]) -> list[str] | None:
+    """Return the databases that should have an outbox table, or None if the project does not list them."""
+    if "OUTBOX_DATABASES" not in getattr(settings, "ECHOMQ", {}):
+        return None
     aliases = list(dict.fromkeys(config["OUTBOX_DATABASES"]))
     if not set(aliases) <= {"default", *settings.DATABASES}:
         raise ImproperlyConfigured("ECHOMQ['OUTBOX_DATABASES'] must list aliases from DATABASES, such as ['default'].")

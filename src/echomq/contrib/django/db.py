@@ -15,6 +15,7 @@ the application's outermost `atomic()` inside them counts as a commit.
 """
 
 import logging
+import re
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
@@ -25,6 +26,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from asgiref.sync import AsyncToSync, ThreadSensitiveContext, sync_to_async
 from django.apps import apps
+from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, Error, connections, reset_queries, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
@@ -34,10 +36,11 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.app import EchoMQ, state_of
 from echomq.contrib.django import sqlite
 from echomq.contrib.django.isolation import is_under_test
+from echomq.contrib.django.outbox_database import VENDORS, AliasDatabase, execute_on
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.middleware import Middleware
 from echomq.engine.tasks.options.on_commit import Deferral
-from echomq.errors import InvalidOptionError, PartialEnqueueError, QueueFullError
+from echomq.errors import InvalidOptionError
 from echomq.features.transactions.selection import (
     Transaction,
     TransactionSource,
@@ -47,7 +50,6 @@ from echomq.features.transactions.selection import (
 )
 
 if TYPE_CHECKING:
-    from echomq.features.transactions.database import Execute
     from echomq.features.transactions.deferred import DeferredSend
 
 
@@ -58,7 +60,8 @@ _BY_THREAD: Final[WeakKeyDictionary[threading.Thread, WeakSet[BaseDatabaseWrappe
 
 _IS_IN_JOB: Final = ContextVar("echomq_is_in_job", default=False)
 
-_OUTBOX_VENDORS: Final = ("postgresql", "mysql", "sqlite")
+_SAVEPOINT: Final = re.compile(r"\s*(?:SAVEPOINT|(ROLLBACK\s+TO(?:\s+SAVEPOINT)?))\s+[\"`]?(\w+)", re.IGNORECASE)
+
 # Its `connection` is set while this thread stores jobs in the outbox.
 _storing: Final = threading.local()
 
@@ -76,10 +79,11 @@ class DatabaseMiddleware(Middleware, TransactionSource):
     Args:
         app: The application.
         on_commit: Whether to defer jobs that do not set the `on_commit` option.
-        outbox: The aliases of the databases that have an outbox table.
+        outbox: The aliases of the databases that have an outbox table. None means `default`, and any other that turns
+            out to have one.
     """
 
-    def __init__(self, app: EchoMQ, *, on_commit: bool, outbox: Sequence[str] = ()) -> None:
+    def __init__(self, app: EchoMQ, *, on_commit: bool, outbox: Sequence[str] | None = ()) -> None:
         self.joins_by_default = on_commit
         self._outbox = _Outbox(app, outbox)
         for receiver in (_record_connection, self._outbox.on_connect):
@@ -87,9 +91,9 @@ class DatabaseMiddleware(Middleware, TransactionSource):
             for connection in connections.all(initialized_only=True):
                 receiver(connection)
 
-    def outbox_databases(self) -> Sequence[Callable[[], Any]]:
-        """Return a factory for each database from whose outbox table workers send jobs."""
-        return [partial(_RelayDatabase, alias) for alias in self._outbox.aliases]
+    def outbox_databases(self) -> Sequence[AliasDatabase]:
+        """Return the databases from whose outbox tables workers send jobs."""
+        return self._outbox.list_databases()
 
     def open_transactions(self) -> Sequence[Transaction]:
         """Return the transactions that enclose the caller."""
@@ -214,7 +218,7 @@ def _has_changes(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _record_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:  # noqa: FBT001
-    """Wrap each query, to notice a rollback by the database, and to record the first write for `_has_changes`.
+    """Wrap each query, to notice the rollbacks that Django ignores, and to record the first write for `_has_changes`.
 
     The record is an `on_commit` callback that does nothing. If the write is rolled back, Django drops the callback too.
     """
@@ -224,7 +228,7 @@ def _record_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool
     if is_relevant and not _has_changes(connection) and is_write(str(sql)):
         _add_callback(connection, None)
     try:
-        return execute(sql, params, many, context)
+        result = execute(sql, params, many, context)
     except DatabaseError as error:
         if _waiting_callbacks(connection):
             from echomq.features.transactions.database import has_rolled_back  # noqa: PLC0415 - `django.setup` must stay fast
@@ -232,6 +236,23 @@ def _record_write(execute: Callable[..., Any], sql: Any, params: Any, many: bool
             if has_rolled_back(connection.connection, error):
                 _discard_jobs(connection)
         raise
+    if connection.run_on_commit and isinstance(sql, str) and (match := _SAVEPOINT.match(sql)):
+        _follow_savepoint(connection, match[2].lower(), is_rollback=bool(match[1]))
+    return result
+
+
+def _follow_savepoint(connection: BaseDatabaseWrapper, name: str, *, is_rollback: bool) -> None:
+    """Drop the callbacks since a savepoint when that is rolled back. Django only does so for an `atomic` block.
+
+    A new savepoint is noted in the last callback before it. If no callback has the name, all came after the savepoint.
+    """
+    for _, hook, *_ in reversed(connection.run_on_commit):
+        if isinstance(hook, _CommitCallback):
+            if not is_rollback:
+                hook.savepoints.add(name)
+            if name in hook.savepoints:
+                return
+            hook.function, hook.is_due = None, False
 
 
 def _waiting_callbacks(connection: BaseDatabaseWrapper) -> list["_CommitCallback"]:
@@ -301,49 +322,55 @@ def _add_callback(connection: BaseDatabaseWrapper, function: Callable[[], object
 
 
 def _run_commit_hooks(get_connection: Callable[[], Any]) -> None:
-    """Run the callbacks of a commit, and only then raise the error of a full queue.
+    """Run the callbacks of a commit, and send its jobs even if another callback raises.
 
-    Django drops the callbacks after one that raises, so the jobs for queues or lanes that still have room would
-    otherwise be lost.
+    Django drops the callbacks after one that raises, although their data has been committed.
     """
     connection = get_connection()
+    callbacks = [hook for _, hook, *_ in connection.run_on_commit if isinstance(hook, _CommitCallback)]
     errors: list[Exception] = []
-    for _, callback, *_ in connection.run_on_commit:
-        if isinstance(callback, _CommitCallback):
-            callback.errors = errors
+    for callback in callbacks:
+        callback.errors = errors
     try:
-        type(connection).run_and_clear_commit_hooks(connection)
+        try:
+            type(connection).run_and_clear_commit_hooks(connection)
+        finally:
+            for callback in callbacks:
+                callback()
         if errors:
             raise errors[0]
     finally:
-        # The tracebacks of the errors would keep dropped callbacks alive, whose jobs would then seem to be pending.
+        # The tracebacks of the errors would keep the callbacks alive, whose jobs would then seem to be pending.
         errors.clear()
+        callbacks.clear()
 
 
 class _CommitCallback:
     """Runs at the commit. Idempotent, because `captureOnCommitCallbacks` can call it again.
 
     Attributes:
-        errors: Collects the errors of full queues during a real commit. If it is None, they are raised at once.
+        errors: Collects the errors of a real commit until its end. If it is None, they are raised at once.
         function: Sends the jobs. None only marks a write.
         is_due: Whether it has yet to run.
+        savepoints: The savepoints that were created between this callback and the next.
     """
 
     def __init__(self, function: Callable[[], object] | None) -> None:
         self.errors: list[Exception] | None = None
         self.function = function
         self.is_due = True
+        self.savepoints: set[str] = set()
 
     @shielded
     def __call__(self) -> None:
-        was_due, self.is_due = self.is_due, False
-        if not was_due or self.function is None:
+        function, self.function, self.is_due = self.function, None, False
+        # After a transient error, such as a lost connection, each further send would wait for the server again.
+        if function is None or (self.errors and getattr(self.errors[-1], "is_transient", False)):
             return
         try:
-            self.function()
-        except (QueueFullError, PartialEnqueueError) as error:
-            is_full = isinstance(error.cause if isinstance(error, PartialEnqueueError) else error, QueueFullError)
-            if not is_full or self.errors is None:
+            function()
+        except Exception as error:
+            if self.errors is None:
                 raise
             _log.error("Failed to enqueue after the commit: %s", error)
             self.errors.append(error)
@@ -377,20 +404,25 @@ def _commit_in_test(execute: Callable[..., Any], sql: Any, params: Any, many: bo
 class _Outbox:
     """Stores the jobs that wait for a commit, as part of that commit."""
 
-    def __init__(self, app: EchoMQ, aliases: Sequence[str]) -> None:
-        self._configured = aliases
+    def __init__(self, app: EchoMQ, aliases: Sequence[str] | None) -> None:
         self._app = app
+        listed = [DEFAULT_DB_ALIAS] if aliases is None else aliases
+        # Without an engine, Django uses a backend that rejects everything.
+        others = [alias for alias, each in settings.DATABASES.items() if each.get("ENGINE")] if aliases is None else []
+        self._databases = {
+            alias: AliasDatabase(alias, None if alias in listed else alias) for alias in (*listed, *others)
+        }
 
-    @property
-    def aliases(self) -> list[str]:
-        """The configured databases that support the outbox. Their backends cannot be loaded before the applications."""
+    def list_databases(self) -> list[AliasDatabase]:
+        """Return the databases that may support the outbox. Their backends cannot be loaded before the applications."""
         if not apps.apps_ready or not apps.is_installed("echomq.contrib.django"):
             return []
-        return [alias for alias in self._configured if connections[alias].vendor in _OUTBOX_VENDORS]
+        # The backend of an unlisted database is not loaded here, because this process may lack its driver.
+        return [each for each in self._databases.values() if each.optional_name or each.vendor in VENDORS]
 
     def on_connect(self, connection: BaseDatabaseWrapper, **_: object) -> None:
         """Protect the connection's transactions from the relay's locks."""
-        if connection.alias in self._configured:
+        if connection.alias in self._databases:
             sqlite.watch(connection)
 
     def watch(self, connection: BaseDatabaseWrapper) -> None:
@@ -417,8 +449,8 @@ class _Outbox:
         """Store the waiting jobs, or discard them if the commit will be a rollback."""
         from echomq.features.transactions.database import is_aborted  # noqa: PLC0415 - `django.setup` must stay fast
 
-        execute, is_postgresql = partial(_execute, connection), connection.vendor == "postgresql"
-        if is_postgresql and is_aborted(connection.connection, execute):
+        execute = partial(execute_on, connection)
+        if connection.vendor == "postgresql" and is_aborted(connection.connection, execute):
             _discard_jobs(connection)
         elif (producer := state_of(self._app).backend.get_outbox()) is not None:
             count = 0
@@ -426,16 +458,16 @@ class _Outbox:
                 # Storing runs the `around_send` hooks, which may enqueue more jobs.
                 while callbacks := _waiting_callbacks(connection)[count:]:
                     sends, count = [cast("DeferredSend", each.function) for each in callbacks], count + len(callbacks)
-                    if connection.vendor not in _OUTBOX_VENDORS:
+                    if connection.vendor not in VENDORS:
                         producer.bypass(sends, None)
-                    elif connection.alias not in self._configured:
+                    elif connection.alias not in self._databases:
                         producer.bypass(
                             sends, f'Add {connection.alias!r} to ECHOMQ["OUTBOX_DATABASES"], and migrate it'
                         )
                     elif sqlite.is_deferred(connection) and sqlite.is_wal(connection):
                         producer.bypass(sends, sqlite.WAL_ADVICE)
                     elif sqlite.lock_for_rows(connection):
-                        producer.store(sends, execute, is_postgresql=is_postgresql)
+                        producer.store(sends, execute, self._databases[connection.alias])
                     else:
                         producer.bypass(sends, None)
 
@@ -456,44 +488,6 @@ def call_when_sent(function: Callable[[], object]) -> None:
         function()
     else:
         connection.on_commit(function)
-
-
-class _RelayDatabase:
-    """The `Database` through which the outbox table is used outside the application's transactions."""
-
-    def __init__(self, alias: str) -> None:
-        self._alias = alias
-
-    def run[T](self, work: "Callable[[Execute, str], T]") -> T:
-        from echomq.features.transactions.database import limit_idle_time  # noqa: PLC0415 - `django.setup` must stay fast
-
-        connection = connections[self._alias]
-        # Stay out of psycopg's pool, which is sized for requests or jobs. This thread has its own `connection` object.
-        if (options := connection.settings_dict["OPTIONS"]).get("pool"):
-            connection.settings_dict = {**connection.settings_dict, "OPTIONS": {**options, "pool": False}}
-        reset_queries()  # With DEBUG, Django records every query.
-        if sqlite.is_deferred(connection):
-            return work(partial(sqlite.execute_between_transactions, connection, partial(_execute, connection)), "")
-        if not connection.features.has_select_for_update_skip_locked:
-            # Use no transaction here, because on SQLite a transaction that has read may fail to write.
-            return work(partial(_execute, connection), "")
-        with transaction.atomic(self._alias):
-            limit_idle_time(partial(_execute, connection), connection.vendor)
-            return work(partial(_execute, connection), "FOR UPDATE SKIP LOCKED")
-
-    def borrow(self) -> "Execute | None":
-        connection = connections[self._alias]
-        is_idle = connection.connection is not None and connection.autocommit and not connection.in_atomic_block
-        return partial(_execute, connection) if is_idle else None
-
-    def close(self) -> None:
-        _release(connections[self._alias], keep_open=False)
-
-
-def _execute(connection: BaseDatabaseWrapper, statement: str, values: Sequence[Any]) -> Sequence[Sequence[Any]]:
-    with connection.cursor() as cursor:
-        cursor.execute(statement, values)
-        return cursor.fetchall() if cursor.description else []
 
 
 # Connection handling

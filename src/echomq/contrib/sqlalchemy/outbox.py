@@ -8,13 +8,13 @@ with the Django integration. This module only supplies the schema and runs the s
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 from sqlalchemy.util import greenlet_spawn
 
-from echomq.features.transactions.database import Execute, limit_idle_time
+from echomq.features.transactions.database import Execute
 from echomq.features.transactions.table import TABLE_NAME
 
 
@@ -70,8 +70,30 @@ def _to_text(statement: str) -> sa.TextClause:
     return sa.text(statement % tuple(f":p{index}" for index in range(statement.count("%s"))))
 
 
-class RelayDatabase:
-    """The relay's access to the database. It has its own connection pool, which tasks cannot exhaust.
+class EngineDatabase(NamedTuple):
+    """Implements the outbox's `Database`."""
+
+    engine: sa.Engine
+
+    @property
+    def vendor(self) -> str:
+        """The kind of database."""
+        return self.engine.dialect.name
+
+    @property
+    def optional_name(self) -> None:
+        """None, because the application has said that the database has the table."""
+
+    def create_connection(self) -> "_Connection":
+        """Return a connection that is outside the engine's pool."""
+        return _Connection(self.engine)
+
+    def borrow(self) -> None:
+        """Return None, because SQLAlchemy has no current connection."""
+
+
+class _Connection:
+    """Implements the outbox's `Connection`. It has its own pool, which the application cannot exhaust.
 
     The connections of an async engine belong to one event loop, so with such an engine it also has its own loop.
     """
@@ -90,9 +112,6 @@ class RelayDatabase:
         """Call `work` in a transaction."""
         return self._call(partial(self._run, work))
 
-    def borrow(self) -> None:
-        """Return None, because SQLAlchemy has no current connection."""
-
     def close(self) -> None:
         """Close the connection."""
         try:
@@ -105,10 +124,9 @@ class RelayDatabase:
     def _run[T](self, work: Callable[[Execute, str], T]) -> T:
         with self._engine.connect() as connection:
             lock_clause = _lock_clause(connection.dialect)
-            if connection.dialect.name != "sqlite":  # Stricter levels would lock or abort the application's inserts.
+            if connection.dialect.name != "sqlite":
                 connection.execution_options(isolation_level="READ COMMITTED")
             with connection.begin():
-                limit_idle_time(partial(execute, connection), connection.dialect.name)
                 return work(partial(execute, connection), lock_clause)
 
     def _call[T](self, function: Callable[[], T]) -> T:

@@ -8,7 +8,7 @@ read, so that it may never be committed. Unless told to, an enqueue does not joi
 engine passed to `install` (a `Binding`), through the interfaces in `features/transactions/selection.py`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session, scoped_session
 
 from echomq._utils.validation import check_flag, check_type
 from echomq.app import EchoMQ, state_of
-from echomq.contrib.sqlalchemy.outbox import RelayDatabase
+from echomq.contrib.sqlalchemy.outbox import EngineDatabase
 from echomq.contrib.sqlalchemy.transactions import (
     Binding,
     Tracked,
@@ -113,8 +113,8 @@ class _SessionMiddleware(Middleware, TransactionSource):
     def find_bindings(self, binds: Sequence[Engine | Connection]) -> list[Binding]:
         return [binding for binding in self.bindings.values() if any(map(binding.owns, binds))]
 
-    def outbox_databases(self) -> Sequence[Callable[[], Any]]:
-        return [partial(RelayDatabase, engine) for engine, binding in self.bindings.items() if binding.has_outbox]
+    def outbox_databases(self) -> Sequence[EngineDatabase]:
+        return [EngineDatabase(engine) for engine, binding in self.bindings.items() if binding.has_outbox]
 
     def open_transactions(self) -> Sequence[Transaction]:
         used = filter(self._counts, used_transactions())

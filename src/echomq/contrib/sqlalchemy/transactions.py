@@ -33,7 +33,7 @@ from sqlalchemy.util import await_only
 from echomq._stopping.interrupts import block_if_exiting, protect_commits, shielded
 from echomq._utils.event_loop import run_in_thread, running_task
 from echomq.app import EchoMQ, state_of
-from echomq.contrib.sqlalchemy.outbox import execute
+from echomq.contrib.sqlalchemy.outbox import EngineDatabase, execute
 from echomq.engine.tasks.context import CURRENT_JOB
 from echomq.features.transactions.database import has_rolled_back, is_aborted
 from echomq.features.transactions.selection import is_write, report_rollback
@@ -184,8 +184,7 @@ class Tracked(ABC):
         for binding in dict.fromkeys(send.binding for send in sends):
             if binding.has_outbox and (producer := state_of(binding.app).backend.get_outbox()) is not None:
                 functions = [send.function for send in sends if send.binding == binding]
-                is_postgresql = binding.engine.dialect.name == "postgresql"
-                producer.store(functions, partial(execute, self._connect(binding)), is_postgresql=is_postgresql)
+                producer.store(functions, partial(execute, self._connect(binding)), EngineDatabase(binding.engine))
 
     def end(self, *, is_committed: bool) -> None:
         """Send the waiting calls after a commit, or drop them after a rollback."""
@@ -496,7 +495,7 @@ def _on_error(context: ExceptionContext) -> None:
         return
     # SQLite's driver only begins its transaction at the first write, so an earlier error has nothing to roll back.
     own = _by_connection.get(connection)
-    if own and own.has_begun and has_rolled_back(connection.connection.driver_connection, context.original_exception):
+    if own and own.has_begun and has_rolled_back(connection.connection, context.original_exception):
         own.discard(connection)
         own.owner.discard(connection)
 

@@ -154,6 +154,8 @@ class Session:
         # producer does not try again before this monotonic time.
         self.make_room_at = 0.0
         self.hook: ClientHook | None = None
+        # Close further connections of the application, such as those to the outbox's databases.
+        self.on_disconnect: set[Callable[[], None]] = set()
         self.is_simulated = fakes is not None
         self.is_closed = False
         # There is one result waiter for each cluster node. A node's address changes in a failover, so each waiter is
@@ -315,6 +317,8 @@ class Session:
         self.aio.close_nowait()
         for _, waiter in self._waiters_by_pid.get(os.getpid(), ()):
             waiter.close()
+        for close in tuple(self.on_disconnect):
+            close()
         self.sync.close()
         self.address.close()
         self.is_closed = True

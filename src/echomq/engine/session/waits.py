@@ -22,7 +22,7 @@ from echomq.engine.session.node_id_lease import LEASE_WAIT_MS, LeaseFuture
 from echomq.engine.session.registrar import QueueRegistrar
 
 MAX_DATABASE_CALLS: Final = 4
-"""How many calls of one event loop use the outbox's database at a time. Each opens a connection of its own."""
+"""How many calls of one event loop use the outbox's database at a time. Each blocks a thread."""
 
 _CANCEL_RECHECK_S: Final = 0.1
 

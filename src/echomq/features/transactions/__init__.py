@@ -7,5 +7,6 @@ commit would lose that job, unless the application has a *transactional outbox*,
 2. Just after the commit, it tries once to send them (`sender.py`).
 3. Workers send every row again and then delete it (`relay.py`). The server ignores a row that has already arrived.
 
-All SQL is in `table.py`. The outbox code is synchronous: asyncio callers reach it through a thread.
+Deployments that share a database only take their own rows (`servers.py`). The queries are in `table.py`, and the
+outbox's own connections in `access.py`. The outbox code is synchronous: asyncio callers use a thread.
 """

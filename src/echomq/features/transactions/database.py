@@ -1,51 +1,52 @@
-"""The connection to a database that has an outbox table, and what happens when that database fails.
+"""What the outbox needs from a database integration, and what the errors of database drivers mean."""
 
-The *outbox* is a table in the application's database that holds jobs until they have reached the queue's server. Each
-worker runs a *relay*, which polls the table and sends its rows. The Django and SQLAlchemy integrations implement
-`Database`, and relays and producers use it through `GuardedDatabase`, which adds a timeout.
-"""
-
-import queue
-import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing
 from enum import Enum
-from functools import partial
 from typing import Any, Final, Protocol
 
-from echomq._utils.event_loop import run_into_future
+from echomq._redaction import redact
+from echomq._utils.text import ellipsize
 
 Execute = Callable[[str, Sequence[Any]], Sequence[Sequence[Any]]]
 """Runs a statement that has `%s` placeholders, and returns its rows, if any."""
 
-TIMEOUT_S = 15
-"""How long a transaction on the outbox table may take, including the connection."""
 
-_MAX_STUCK_THREADS: Final = 100
-_IDLE_LIMITS: Final = {
-    "postgresql": "SET LOCAL idle_in_transaction_session_timeout = '{}s'",
-    "mysql": "SET SESSION wait_timeout = {}",
-    "mariadb": "SET SESSION wait_timeout = {}",
-}
-
-
-class Database(Protocol):
-    """A database with an outbox table, as an integration presents it to relays. One thread uses it at a time."""
+class Connection(Protocol):
+    """A connection of the outbox's own, which opens on first use. One thread uses it at a time."""
 
     def run[T](self, work: Callable[[Execute, str], T]) -> T:
         """Call `work` in a transaction, with a function that runs statements and a locking clause.
 
-        The clause makes a `SELECT` lock rows without waiting. It is empty if the database has no such clause.
+        The clause makes a `SELECT` lock rows without waiting. It is empty if the database has no such clause. The
+        isolation level is READ COMMITTED, because a stricter one would block or abort the application's transactions.
         """
+        ...
+
+    def close(self) -> None:
+        """Close the connection. Another call opens a new one."""
+        ...
+
+
+class Database(Protocol):
+    """One of the application's databases, as an integration presents it. Hashable."""
+
+    @property
+    def vendor(self) -> str:
+        """The kind of database, such as `postgresql`."""
+        ...
+
+    @property
+    def optional_name(self) -> str | None:
+        """The database's name, if the application has not said that it has an outbox table. See `OutboxDatabase`."""
+        ...
+
+    def create_connection(self) -> Connection:
+        """Return a connection that is outside the application's pool."""
         ...
 
     def borrow(self) -> Execute | None:
         """Return how to read on the calling thread's own connection, if that is open and outside a transaction."""
-        ...
-
-    def close(self) -> None:
-        """Close the connection that `run` may have left open."""
         ...
 
 
@@ -56,7 +57,12 @@ class Obstacle(Enum):
         "The table echomq_outbox does not exist. In Django, run `manage.py migrate`, and let your database routers"
         " migrate the app `echomq`. In SQLAlchemy, create the table of `outbox_table`"
     )
-    DENIED = "The database user may not use the table echomq_outbox. Grant SELECT, INSERT, UPDATE and DELETE on it"
+    DENIED = (
+        "The database user may not use the table echomq_outbox. Grant SELECT, INSERT, UPDATE and DELETE on it, and on"
+        " PostgreSQL also USAGE on the sequence echomq_outbox_id_seq"
+    )
+    LOCKED = "The table echomq_outbox cannot be locked"
+    AMBIGUOUS = "Several schemas have a table echomq_outbox, and the one that workers read could not be found"
     READ_ONLY = "The transaction cannot write"
 
 
@@ -64,12 +70,16 @@ class Obstacle(Enum):
 _OBSTACLES: Final[dict[object, Obstacle]] = {
     **dict.fromkeys(["42P01", 1146, "SQLITE_CANTOPEN"], Obstacle.MISSING),
     **dict.fromkeys(["42501", 1142], Obstacle.DENIED),
+    **dict.fromkeys(["55P03", 1100, 1205], Obstacle.LOCKED),
     # SQLite is only busy for a transaction that has yet to write, which would have committed without the outbox.
     **dict.fromkeys(["25006", 1290, 1792, 1836, "SQLITE_READONLY", "SQLITE_BUSY"], Obstacle.READ_ONLY),
 }
-_MYSQL_DEADLOCK: Final = 1213
+# A row that has changed since the snapshot, a full lock table and a deadlock.
+_MYSQL_ROLLBACKS: Final = (1020, 1206, 1213)
+_MYSQL_LOCK_TIMEOUT: Final = 1205
 _IN_FAILED_TRANSACTION: Final = "25P02"
 _PQTRANS_INERROR: Final = 3
+_MAX_ERROR_LENGTH: Final = 300
 
 
 def to_obstacle(error: BaseException) -> Obstacle | None:
@@ -92,10 +102,25 @@ def is_aborted(driver_connection: Any, execute: Execute) -> bool:
     return False
 
 
-def has_rolled_back(driver_connection: Any, error: BaseException) -> bool:
-    """Return whether MySQL or SQLite has undone the whole transaction because of an error. A commit then succeeds."""
-    code = _error_code(error)
-    return code == _MYSQL_DEADLOCK or (str(code).startswith("SQLITE_") and not driver_connection.in_transaction)
+def has_rolled_back(connection: Any, error: BaseException) -> bool:
+    """Return whether MySQL or SQLite has undone the whole transaction because of an error. A commit then succeeds.
+
+    `connection` has the interface of the DB-API.
+    """
+    if (code := _error_code(error)) == _MYSQL_LOCK_TIMEOUT:
+        with closing(connection.cursor()) as cursor:
+            cursor.execute("SELECT @@innodb_rollback_on_timeout")
+            return bool(cursor.fetchone()[0])
+    if str(code).startswith("SQLITE_"):
+        return not getattr(connection, "driver_connection", connection).in_transaction  # SQLAlchemy wraps the driver's.
+    return code in _MYSQL_ROLLBACKS
+
+
+def describe_error(error: BaseException) -> str:
+    """Return a driver's error as one line without secrets, or the advice if the table is missing or forbidden."""
+    if (obstacle := to_obstacle(error)) in (Obstacle.MISSING, Obstacle.DENIED):
+        return str(obstacle.value)
+    return ellipsize(redact(f"{type(error).__name__}: {error}").partition("\n")[0], _MAX_ERROR_LENGTH)
 
 
 def _error_code(error: BaseException) -> object:
@@ -109,73 +134,3 @@ def _error_code(error: BaseException) -> object:
         if state := getattr(each, "errno", None) or getattr(each, "sqlstate", None) or getattr(each, "pgcode", None):
             return state
     return None
-
-
-def limit_idle_time(execute: Execute, vendor: str) -> None:
-    """Have the database end a transaction whose client has gone silent. Its locks would hide rows from other relays."""
-    if vendor in _IDLE_LIMITS:
-        execute(_IDLE_LIMITS[vendor].format(TIMEOUT_S), [])
-
-
-class GuardedDatabase:
-    """Uses a `Database` in a thread of its own, and replaces both if a call does not return in time.
-
-    Drivers have no common timeout, and wait for hours on a connection whose peer has vanished. Such a thread cannot be
-    interrupted, so it is left behind as *stuck*. A separate thread also avoids using the caller's own connection or
-    event loop.
-    """
-
-    def __init__(self, create: Callable[[], Database]) -> None:
-        self._create = create
-        self._thread: _DatabaseThread | None = None
-        self._stuck: list[_DatabaseThread] = []
-
-    def run[T](self, work: Callable[[Execute, str], T]) -> T:
-        """Like `Database.run`. After a `TimeoutError`, the transaction may still commit."""
-        self._stuck = [thread for thread in self._stuck if thread.is_alive()]
-        if self._thread is None:
-            if len(self._stuck) >= _MAX_STUCK_THREADS:
-                raise TimeoutError(f"{_MAX_STUCK_THREADS} connections to the database are stuck")
-            self._thread = _DatabaseThread(self._create())
-        future = self._thread.submit(work)
-        try:
-            return future.result(TIMEOUT_S)
-        except TimeoutError:
-            self._thread.stop()
-            self._stuck.append(self._thread)
-            self._thread = None
-            raise TimeoutError(f"the database did not respond within {TIMEOUT_S}s") from None
-
-    def borrow(self) -> None:
-        """Return None, because the caller's connection would have no timeout."""
-
-    def close(self) -> None:
-        """Close the connection. Another call opens a new one."""
-        if (thread := self._thread) is not None:
-            self._thread = None
-            thread.stop()
-            thread.join(TIMEOUT_S)
-
-
-class _DatabaseThread(threading.Thread):
-    """Starts at once, and closes the database when it ends."""
-
-    def __init__(self, database: Database) -> None:
-        super().__init__(name="echomq-outbox-table", daemon=True)
-        self._database = database
-        self._inbox: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self.start()
-
-    def submit[T](self, work: Callable[[Execute, str], T]) -> Future[T]:
-        future = Future[T]()
-        self._inbox.put(partial(run_into_future, future, partial(self._database.run, work)))
-        return future
-
-    def stop(self) -> None:
-        self._inbox.put(None)
-
-    def run(self) -> None:
-        while (operation := self._inbox.get()) is not None:
-            operation()
-        with suppress(Exception):  # Each driver has its own exceptions.
-            self._database.close()

@@ -108,7 +108,7 @@ class Outbox(Protocol):
         """Raise `InvalidTaskError` for a task that cannot be enqueued by name. Blocks for a moment at most."""
         ...
 
-    def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:
+    def divert(self, order_keys: Collection[str], *, in_outage: bool = True, is_strict: bool = True) -> Deferral | None:
         """Return a deferral that stores jobs from outside a transaction, or None to send them directly. Blocks."""
         ...
 
@@ -182,7 +182,8 @@ class DeferredSend:
         send, to_outbox, order_keys = self._send, self._to_outbox, self._order_keys
 
         def send_or_divert() -> None:
-            if (deferral := outbox.divert(order_keys())) is None:
+            # The data has been committed, so an error would lose the jobs.
+            if (deferral := outbox.divert(order_keys(), is_strict=False)) is None:
                 send()
             else:
                 deferral.apply(DeferredSend(send, to_outbox))

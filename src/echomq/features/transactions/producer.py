@@ -1,29 +1,27 @@
 """The application's side of the transactional outbox, which never waits long for the queue's server.
 
-The *outbox* is a table in the application's database. Just before a commit, the Django or SQLAlchemy integration calls
-`store`, which inserts the transaction's jobs as *rows* of that table. A row can also hold a *change*, such as a signal
-or a cancellation. After the commit, the producer tries once to send the rows, for low latency.
+Just before a commit, the Django or SQLAlchemy integration calls `store`, which inserts the transaction's jobs as *rows*
+of the outbox table. A row can also hold a *change*, such as a signal or a cancellation. After the commit, the producer
+tries once to send the rows, for low latency. If that fails, the *relay* of a worker sends them.
 
-If that fails, nothing is lost. Each worker runs a *relay*, which sends every row and then deletes it, and the server
-ignores a row that has already arrived. Rows with the same *order key* must reach the server in order.
-
-If the table is missing or the transaction is read-only, the jobs *bypass* the table and are sent after the commit.
+The outbox must not fail a transaction. If one cannot store rows, its jobs *bypass* the table and are sent after the
+commit.
 """
 
 import math
 import os
-import queue
-import threading
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
+
+from msgspec import Struct
+from msgspec.structs import astuple
 
 from echomq._stopping.interrupts import limit_wait
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import EvictionPolicyError, NodeLeaseExpiredError, ShardCountError
-from echomq._utils.locks import ForkSafeLock
+from echomq._utils.errors import EvictionPolicyError, NodeLeaseExpiredError, OutboxUnavailableError, ShardCountError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.session.retries import CapacityWait
 from echomq.engine.session.retry_sync import check_server
@@ -31,19 +29,22 @@ from echomq.engine.session.session import Session, SessionManager
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.options.on_commit import Deferral
-from echomq.errors import EchoMQError, InvalidTaskError
+from echomq.errors import DisconnectedError, EchoMQError, InvalidTaskError, OutcomeUnknownError
 from echomq.features.sharding.directory_sync import SyncShardDirectory
-from echomq.features.transactions.database import Database, Execute, GuardedDatabase, Obstacle, to_obstacle
+from echomq.features.transactions.access import OutboxDatabase
+from echomq.features.transactions.database import Database, Execute, Obstacle, describe_error, to_obstacle
 from echomq.features.transactions.deferred import DeferredSend, OutboxEntry, RowOutcome
 from echomq.features.transactions.rows import OutboxRow, RowData
 from echomq.features.transactions.selection import TransactionalStack
 from echomq.features.transactions.sender import LOG, RowSender
-from echomq.features.transactions.table import OutboxTable
+from echomq.features.transactions.servers import USE_MARKER, ServerTags
+from echomq.features.transactions.table import UNRELAYED_AFTER_MS, OutboxTable, assign_tags
+from echomq.features.transactions.threads import RequestThread
 from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.outbox.records import Relayed
-from echomq.protocol.sizes import split_batches
+from echomq.protocol.sizes import MAX_BATCH_SIZE, split_batches
 
 MAX_WAIT_S = 1.0
 """How long a caller waits for the server."""
@@ -52,21 +53,17 @@ PAUSE_S = 5.0
 """How long the server is left alone after a failure."""
 
 CHECK_INTERVAL_S = 300.0
-"""How often a producer checks that the table is being relayed, and renews `USE_MARKER`."""
+"""How often a producer checks that the table is being relayed, and repeats a warning."""
 
-USE_MARKER: Final = "outbox"
-"""A flag in `app.shared()` that tells `echomq doctor`, which cannot read the database, that an outbox is in use."""
-
-_MAX_UNCLAIMED_MS: Final = 300_000
 _MAX_IDLE_S: Final = 0.1
 _MAX_DIRECT_CHANGES: Final = 3
 """How many signals, cancellations and the like to send after a commit. They are slow, so relays send the rest."""
 
 
-class _Commit(NamedTuple):
-    """The rows of a transaction, a local time before they were inserted, and the rows that the server has refused."""
+class _Batch(Struct, eq=False):
+    """Committed rows to send, and a local time before they were inserted. The send fills `refused`."""
 
-    entries: list[OutboxEntry]
+    entries: Sequence[OutboxEntry]
     read_at_ms: int
     refused: set[OutboxRow]
 
@@ -80,26 +77,27 @@ class OutboxProducer:
     def __init__(
         self,
         sender: RowSender,
+        tags: ServerTags,
         sessions: SessionManager,
         directory: SyncShardDirectory,
         middleware: TransactionalStack,
         *,
         mint_many: Callable[[int], list[JobId]],
-        add_markers: Callable[[str, list[str]], object],
         check_references: Callable[[Sequence[TaskDefinition]], None],
     ) -> None:
         self._sender = sender
         self._sessions = sessions
         self._middleware = middleware
-        self._thread = _RequestThread()
-        self._commits = deque[_Commit]()
+        self._tags = tags
+        self._databases: dict[Database, OutboxDatabase] = {}
+        self._thread = RequestThread("echomq-outbox", _MAX_IDLE_S)
+        self._batches = deque[_Batch]()
         self._directory = directory
         self._mint_many = mint_many
         # The process id, the session and the end of the pause. A forked child or a new session is not paused.
         self._paused: tuple[int, Session, float] | None = None
-        self._add_markers = add_markers
         self._checked_at = SYSTEM_CLOCK.monotonic()
-        self._marked_at = self._responded_at = -math.inf
+        self._responded_at = -math.inf
         self._log_throttle = LogThrottle()
         self._check_references = check_references
         self._reported_at: dict[str, float] = {}
@@ -145,14 +143,14 @@ class OutboxProducer:
         """Return the keys of the shard for a job's row. The shard's existence is checked when the row is sent."""
         return self._directory.route_unchecked(queue, job)
 
-    def store(self, sends: Sequence[DeferredSend], execute: Execute, *, is_postgresql: bool) -> None:
+    def store(self, sends: Sequence[DeferredSend], execute: Execute, database: Database) -> None:
         """Insert the rows of deferred jobs if that is possible. After the commit, call each of `sends`."""
-        table = OutboxTable(execute, self._sessions.namespace)
+        outbox = self._open(database)
         # Ask first, because building the rows runs the `around_send` hooks, which a send would run again.
-        if (obstacle := table.find_obstacle(is_postgresql=is_postgresql)) is None:
-            self._insert(sends, table)
-        else:
-            self.bypass(sends, None if obstacle is Obstacle.READ_ONLY else obstacle.value)
+        if isinstance(table := outbox.open_for_insert(execute), Obstacle):
+            self.bypass(sends, None if table is Obstacle.READ_ONLY else table.value)
+        elif (error := self._insert(sends, outbox, table.try_insert)) is not None:
+            self.bypass(sends, None if to_obstacle(error) is Obstacle.READ_ONLY else describe_error(error))
 
     def bypass(self, sends: Sequence[DeferredSend], problem: str | None) -> None:
         """Have jobs sent after the commit of a transaction that cannot store them, and report any problem."""
@@ -167,22 +165,32 @@ class OutboxProducer:
             self._reported_at[problem] = now
             LOG.warning("Jobs bypass the outbox, so a crash or an outage can lose them. %s.", problem)
 
-    def _insert(self, sends: Sequence[DeferredSend], table: OutboxTable) -> None:
+    def _insert(
+        self,
+        sends: Sequence[DeferredSend],
+        database: OutboxDatabase,
+        insert: Callable[[Sequence[OutboxRow]], Exception | None],
+    ) -> Exception | None:
+        """Build and insert rows, and make `sends` send those. Return the error that `insert` returns, if any."""
         read_at_ms = SYSTEM_CLOCK.unix_ms()
         by_send = {send: send.to_outbox() for send in sends}
-        commit = _Commit([entry for entries in by_send.values() for entry in entries], read_at_ms, set())
-        table.insert([entry.row for entry in commit.entries])
-        self._check_relays(table)
-        unsent = [commit] if commit.entries else []
+        unsent = [entry for entries in by_send.values() for entry in entries]
+        assign_tags(rows := [entry.row for entry in unsent], self._tags.own, database.tag)
+        if rows and (error := insert(rows)) is not None:
+            return error
+        refused: set[OutboxRow] = set()
 
         def send_and_wait(entries: Sequence[OutboxEntry]) -> None:
-            self._send(unsent)
-            self._wait_for_capacity(
-                [each for each in entries if each.wait_for_capacity_ms and each.row in commit.refused]
-            )
+            nonlocal unsent
+            # The first deferred call of the transaction sends the rows of all.
+            if unsent:
+                committed, unsent = unsent, []
+                self._send(database, _Batch(committed, read_at_ms, refused))
+            self._wait_for_capacity([each for each in entries if each.wait_for_capacity_ms and each.row in refused])
 
         for send, entries in by_send.items():
             send.replace(partial(send_and_wait, entries))
+        return None
 
     def _wait_for_capacity(self, entries: Sequence[OutboxEntry]) -> None:
         """Resend the refused rows of one call until its time is up. Relays send the rest, so this raises no error."""
@@ -198,10 +206,10 @@ class OutboxProducer:
                 wait.backoff.reset()
                 if job_id != row.job_id and on_duplicate is not None:
                     on_duplicate(job_id)
-        except Exception as error:  # Each driver has its own exceptions.
+        except EchoMQError as error:
             LOG.debug("Stopped waiting for capacity: %s", error)
 
-    def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:
+    def divert(self, order_keys: Collection[str], *, in_outage: bool = True, is_strict: bool = True) -> Deferral | None:
         """Return a deferral that stores rows in a transaction of their own, or None if they can be sent directly.
 
         Call this before an enqueue outside a transaction. Jobs are diverted if they would overtake pending rows, or if
@@ -210,18 +218,36 @@ class OutboxProducer:
         Args:
             order_keys: The order keys of the new rows. If a table has pending rows with one of them, it gets the rows.
             in_outage: Whether to also store the rows if the server does not respond.
+            is_strict: Whether to raise if the database is down, instead of possibly overtaking rows.
+
+        Raises:
+            OutboxUnavailableError: The order of the rows cannot be ensured.
         """
+        try:
+            for database in self._in_use() if order_keys else ():
+                if self._has_pending(database, order_keys, None if is_strict else MAX_WAIT_S):
+                    return self._defer_to(database)
+        except OutboxUnavailableError:
+            if is_strict:
+                raise
+        if in_outage and not self._responds():
+            for database in self._in_use():
+                with suppress(OutboxUnavailableError):  # The server may be back by now, and a direct send is retried.
+                    if (deferral := self._defer_to(database)) is not None:
+                        return deferral
+        return None
 
-        def has_pending(table: OutboxTable) -> bool:
-            return any(map(table.last_pending, split_batches([*order_keys], len)))
+    def _has_pending(self, database: OutboxDatabase, order_keys: Collection[str], timeout_s: float | None) -> bool:
+        read = partial(database.read, lambda table: table.has_pending(order_keys), timeout_s=timeout_s)
+        try:
+            return bool(self._tags.read_own(read, look_up=self._look_up_tags))
+        except DisconnectedError:  # There is a row, which may be this server's.
+            return True
 
-        databases = self._middleware.outbox_databases
-        behind = [create for create in databases if self._read(create, has_pending)] if order_keys else []
-        if not behind and (not in_outage or self._responds()):
-            return None
-        if (create := next(filter(self._can_store_alone, behind or databases), None)) is None:
-            return None
-        return Deferral(partial(self._store_alone, create), partial(self._astore_alone, create))
+    def _look_up_tags(self, tags: Collection[str]) -> Collection[str]:
+        if (recorded := self._try(partial(self._tags.look_up, tags))) is None:
+            raise DisconnectedError("The server is unavailable")
+        return recorded
 
     def _responds(self) -> bool:
         asked_at = SYSTEM_CLOCK.monotonic()
@@ -236,47 +262,45 @@ class OutboxProducer:
 
         return self._try(ask) is not None
 
-    def _can_store_alone(self, create: Callable[[], Database]) -> bool:
+    def _defer_to(self, database: OutboxDatabase) -> Deferral | None:
+        """Return a deferral that stores rows in a database, unless that has no table to write to."""
         try:
-            self._run_alone(create, OutboxTable.insert_nothing)
-        except Exception as error:
+            obstacle = database.run(OutboxTable.find_obstacle)
+        except Exception as error:  # Each driver has its own exceptions.
             if (obstacle := to_obstacle(error)) is None:
-                raise
-            if obstacle is not Obstacle.READ_ONLY:
-                self._report(obstacle.value)
-            return False
-        return True
+                raise OutboxUnavailableError(describe_error(error)) from error
+        if obstacle in (None, Obstacle.AMBIGUOUS):
+            return Deferral(partial(self._store_alone, database), partial(self._astore_alone, database))
+        if obstacle is Obstacle.LOCKED:
+            raise OutboxUnavailableError(obstacle.value)
+        if obstacle is not Obstacle.READ_ONLY:
+            self._report(obstacle.value)
+        return None
 
-    def _store_alone(self, create: Callable[[], Database], send: Callable[[], None]) -> None:
-        self._run_alone(create, partial(self._insert, [cast("DeferredSend", send)]))
+    def _store_alone(self, database: OutboxDatabase, send: Callable[[], None]) -> None:
+        self._insert([cast("DeferredSend", send)], database, partial(_insert_alone, database))
         send()
 
-    async def _astore_alone(self, create: Callable[[], Database], send: Callable[[], None]) -> None:
-        insert = partial(self._insert, [cast("DeferredSend", send)])
-        await AsyncWaits.for_database(partial(self._run_alone, create, insert))
+    async def _astore_alone(self, database: OutboxDatabase, send: Callable[[], None]) -> None:
+        insert = partial(self._insert, [cast("DeferredSend", send)], database, partial(_insert_alone, database))
+        await AsyncWaits.for_database(insert)
         await AsyncWaits.for_call(send)  # This may wait for capacity, which must not hold up other callers.
 
-    def _run_alone[T](self, create: Callable[[], Database], work: Callable[[OutboxTable], T]) -> T:
-        """Run `work` in a transaction of its own, on a new connection."""
-        with closing(GuardedDatabase(create)) as database:
-            return database.run(lambda execute, _: work(OutboxTable(execute, self._sessions.namespace)))
+    def _open(self, database: Database) -> OutboxDatabase:
+        """Return the object through which all threads use a database. Closing the application disconnects it."""
+        if (opened := self._databases.get(database)) is None:
+            opened = self._databases.setdefault(database, OutboxDatabase(database, self._sessions.namespace))
+        self._sessions.current.on_disconnect.add(opened.close)
+        return opened
 
-    def _read[T](self, create: Callable[[], Database], read: Callable[[OutboxTable], T]) -> T | None:
-        """Read committed rows, or return None if the table is missing or out of reach."""
-        try:
-            if (execute := create().borrow()) is not None:
-                return read(OutboxTable(execute, self._sessions.namespace))
-            return self._run_alone(create, read)
-        except Exception as error:
-            if to_obstacle(error) not in (Obstacle.MISSING, Obstacle.DENIED):
-                raise
-            return None
+    def _in_use(self) -> Iterator[OutboxDatabase]:
+        return filter(OutboxDatabase.is_in_use, map(self._open, self._middleware.outbox_databases))
 
     def _find_rows(self, job_id: JobId) -> list[OutboxRow]:
         return [
             row
-            for create in self._middleware.outbox_databases
-            for row in self._read(create, lambda table: table.find(job_id)) or ()
+            for database in self._in_use()
+            for row in self._tags.read_own(partial(database.read, lambda table: table.find(job_id))) or ()
         ]
 
     def find_stored(self, job_id: JobId) -> tuple[OutboxRow, RowData] | None:
@@ -310,53 +334,70 @@ class OutboxProducer:
             return RowOutcome.CANCELLED
         return (sent and sent[0].duplicate_of) or job_id
 
-    def _check_relays(self, table: OutboxTable) -> None:
+    def _send(self, database: OutboxDatabase, commit: _Batch) -> None:
+        """Send the rows of a transaction after its commit, as far as that is possible without an error."""
+        if self._is_paused():
+            return
+        left = {*[entry.row for entry in commit.entries if entry.row.is_change][_MAX_DIRECT_CHANGES:]}
+        # In batches, because the time limit is meant for one round trip.
+        for entries in split_batches([each for each in commit.entries if each.row not in left], _size_of):
+            self._link(database, [entry.row for entry in entries if entry.row.order_key])
+            self._batches.append(batch := _Batch(entries, commit.read_at_ms, commit.refused))
+            if self._try(partial(self._send_batches, batch)) is None:
+                return
+        self._check_relays(database)
+
+    def _link(self, database: OutboxDatabase, rows: Sequence[OutboxRow]) -> None:
+        """Find the rows that these must not overtake. If that fails, the server holds them back for the relays."""
+
+        def link(table: OutboxTable) -> list[str | None]:
+            table.link(copies := [OutboxRow(*astuple(row)) for row in rows])  # This may outlast the wait for it.
+            return [copy.previous for copy in copies]
+
+        if not rows:
+            return
+        with suppress(OutboxUnavailableError, DisconnectedError):
+            found = self._tags.read_own(partial(database.read, link, timeout_s=MAX_WAIT_S), look_up=self._look_up_tags)
+            # If only the transaction could reach the table, no relay will send the rows either.
+            for row, previous in zip(rows, found or [None] * len(rows), strict=True):
+                row.previous = previous
+
+    def _send_batches(self, last: _Batch) -> bool:
+        """Send the waiting batches up to this one, several in a pipeline. An earlier call may have sent them."""
+        while last in self._batches:
+            batches = [self._batches.popleft()]
+            while self._batches and sum(len(each.entries) for each in (*batches, self._batches[0])) <= MAX_BATCH_SIZE:
+                batches.append(self._batches.popleft())
+            pairs = [(batch, entry) for batch in batches for entry in batch.entries]
+            read_at_ms = min(batch.read_at_ms for batch in batches)
+            outcomes = self._sender.send([entry.row for _, entry in pairs], read_at_ms, is_durable=False)
+            for (batch, entry), outcome in zip(pairs, outcomes, strict=True):
+                if isinstance(outcome, Relayed):
+                    if outcome.duplicate_of is not None and entry.on_duplicate is not None:
+                        entry.on_duplicate(outcome.duplicate_of)
+                elif not (isinstance(outcome, EchoMQError) and outcome.is_transient):
+                    batch.refused.add(entry.row)
+            if errors := [error for error in outcomes if isinstance(error, EchoMQError) and error.is_transient]:
+                raise errors[0]
+        self._tags.record(USE_MARKER)
+        return True
+
+    def _check_relays(self, database: OutboxDatabase) -> None:
         """Warn if no worker reads the table.
 
         Jobs are also sent directly after the commit, so nobody would otherwise notice until the server has an outage.
         """
-        if SYSTEM_CLOCK.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
-            self._checked_at = SYSTEM_CLOCK.monotonic()
-            if (age_ms := table.unclaimed_for_ms()) > _MAX_UNCLAIMED_MS:
+        if SYSTEM_CLOCK.monotonic() - self._checked_at < CHECK_INTERVAL_S:
+            return
+        self._checked_at = SYSTEM_CLOCK.monotonic()
+        with suppress(OutboxUnavailableError):
+            age_ms = database.read(lambda table: table.unclaimed_for_ms(self._tags.own), timeout_s=MAX_WAIT_S) or 0
+            if age_ms > UNRELAYED_AFTER_MS:
                 LOG.warning(
                     "No worker has relayed the outbox for %d minutes. Its table keeps growing, and jobs that could not"
                     " be sent stay there. Check that workers are running, and that they enable the outbox too.",
                     age_ms // 60_000,
                 )
-
-    def _send(self, unsent: list[_Commit]) -> None:
-        """Send the rows of a transaction after its commit.
-
-        Each deferred call of the transaction runs this with the same list. The first takes the commit out of the list,
-        so the later calls do nothing.
-        """
-        if unsent and not self._is_paused():
-            self._commits.append(unsent.pop())
-            self._try(self._send_commits)
-
-    def _send_commits(self) -> None:
-        """Send the rows of all waiting transactions in one pipeline. An earlier call may have sent them already."""
-        if not (commits := [self._commits.popleft() for _ in range(len(self._commits))]):
-            return
-        entries = [entry for commit in commits for entry in commit.entries]
-        left = {*[entry.row for entry in entries if entry.row.is_change][_MAX_DIRECT_CHANGES:]}
-        entries = [entry for entry in entries if entry.row not in left]
-        read_at_ms = min(commit.read_at_ms for commit in commits)
-        outcomes = self._sender.send([entry.row for entry in entries], read_at_ms, is_durable=False)
-        for entry, outcome in zip(entries, outcomes, strict=True):
-            if isinstance(outcome, Relayed) and outcome.duplicate_of is not None and entry.on_duplicate is not None:
-                entry.on_duplicate(outcome.duplicate_of)
-        if errors := [error for error in outcomes if isinstance(error, EchoMQError) and error.is_transient]:
-            raise errors[0]
-        refused = {
-            entry.row for entry, outcome in zip(entries, outcomes, strict=True) if not isinstance(outcome, Relayed)
-        }
-        for commit in commits:
-            commit.refused.update(refused)
-        if SYSTEM_CLOCK.monotonic() - self._marked_at >= CHECK_INTERVAL_S:
-            self._marked_at = SYSTEM_CLOCK.monotonic()
-            with suppress(EchoMQError):
-                self._add_markers(USE_MARKER, [USE_MARKER])
 
     def _try[T](self, operation: Callable[[], T]) -> T | None:
         """Return the result of an operation, or None if the server is unavailable.
@@ -364,16 +405,25 @@ class OutboxProducer:
         The operation runs in another thread, so that the caller can give up after `MAX_WAIT_S`. The timeouts for
         resolving, connecting and each request add up to much more than that.
         """
+
+        def run() -> T:
+            result = operation()
+            self._tags.record()  # At the first contact, so that workers know the tag before any outage.
+            return result
+
         if self._is_paused():
             return None
         try:
-            return self._thread.call(operation, MAX_WAIT_S)
+            return self._thread.call(run, MAX_WAIT_S)
         except ShardCountError, InvalidTaskError, EvictionPolicyError:
             raise
+        except OutboxUnavailableError:  # A change has had to look for the row of its job.
+            pass
         except (EchoMQError, RuntimeError) as error:  # `RuntimeError` means that no thread can be started.
             self._pause(error)
-        except TimeoutError:
-            self._pause(f"no reply within {MAX_WAIT_S:g}s")
+        except TimeoutError as error:
+            if self._thread.is_stuck(MAX_WAIT_S):
+                self._pause(error)
         return None
 
     def _is_paused(self) -> bool:
@@ -386,54 +436,17 @@ class OutboxProducer:
 
     def _pause(self, reason: object) -> None:
         self._paused = os.getpid(), self._sessions.current, SYSTEM_CLOCK.monotonic() + PAUSE_S
+        self._tags.expect_data_loss()
         level = self._log_throttle.level("unavailable")
         LOG.log(level, "The server is unavailable, so jobs wait in the outbox until a worker sends them: %s", reason)
 
 
-class _RequestThread:
-    """Runs operations in order, in a thread that ends after a short idle time.
+def _size_of(entry: OutboxEntry) -> int:
+    return len(entry.row.data)
 
-    The thread is reused because starting one for each operation would cost as much as a send.
-    """
 
-    def __init__(self) -> None:
-        self._lock = ForkSafeLock()
-        # The inbox of the running thread, by process id, because a forked child does not inherit the thread.
-        self._queues: dict[int, queue.SimpleQueue[Callable[[], None]]] = {}
-
-    def call[T](self, operation: Callable[[], T], timeout_s: float) -> T:
-        """Return the operation's result or raise its error. After a `TimeoutError`, the operation still runs."""
-        reply: queue.SimpleQueue[T | BaseException] = queue.SimpleQueue()  # Much cheaper than a `Future`.
-
-        def run() -> None:
-            try:
-                reply.put(operation())
-            except BaseException as error:
-                reply.put(error)
-
-        self._submit(run)
-        try:
-            outcome = reply.get(timeout=timeout_s)
-        except queue.Empty:
-            raise TimeoutError from None
-        if isinstance(outcome, BaseException):
-            raise outcome
-        return outcome
-
-    def _submit(self, run: Callable[[], None]) -> None:
-        with self._lock:
-            if (inbox := self._queues.get(pid := os.getpid())) is None:
-                inbox = queue.SimpleQueue()
-                threading.Thread(target=self._run, args=(inbox,), name="echomq-outbox", daemon=True).start()
-                self._queues[pid] = inbox
-            inbox.put(run)
-
-    def _run(self, inbox: "queue.SimpleQueue[Callable[[], None]]") -> None:
-        while True:
-            try:
-                inbox.get(timeout=_MAX_IDLE_S)()
-            except queue.Empty:
-                with self._lock:
-                    if inbox.empty():
-                        del self._queues[os.getpid()]
-                        return
+def _insert_alone(database: OutboxDatabase, rows: Sequence[OutboxRow]) -> None:
+    try:
+        database.run(lambda table: table.insert(rows))
+    except Exception as error:  # Each driver has its own exceptions.
+        raise OutcomeUnknownError("A row of the outbox", idempotent=False, reason=describe_error(error)) from error

@@ -1,8 +1,7 @@
 """Send and delete the rows of an outbox table. Any number of relays can work on one table, and any of them can die.
 
-The *outbox* is a table in the application's database. Its *rows* are jobs, or changes such as cancellations, that were
-committed with the application's data and have to reach the queue's server. Each worker runs a *relay*, which calls
-`step` in a loop. The `echomq outbox` commands use a relay too. A relay takes each row through these steps:
+Each worker runs a *relay*, which calls `step` in a loop. The `echomq outbox` commands use a relay too. A relay leaves
+the rows of other servers alone (see `servers.py`), and takes each of its own through these steps:
 
 1. Claim the row, which hides it from other relays for a few seconds.
 2. Send it. This sets the row's *marker*, a key on the server that makes further sends do nothing.
@@ -14,6 +13,7 @@ In that order, a crash at any point neither repeats a job nor leaves a marker be
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from echomq._redaction import redact
@@ -22,11 +22,13 @@ from echomq._utils.errors import ShardCountError
 from echomq.engine.session.session import SessionManager
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
 from echomq.errors import DecodeError, EchoMQError, ServerError
+from echomq.features.transactions.access import OutboxDatabase
 from echomq.features.transactions.database import Database
 from echomq.features.transactions.replication import Check, ReplicaCheck
 from echomq.features.transactions.rows import OutboxRow
 from echomq.features.transactions.sender import LOG, Outcome, RowSender
-from echomq.features.transactions.table import ClaimedRow, ListedRow, OutboxStatus, OutboxTable, RowState
+from echomq.features.transactions.servers import ServerTags
+from echomq.features.transactions.table import ClaimedRow, ListedRow, OutboxStatus, OutboxTable, RowState, Selection
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.outbox.calls import read_marker
 from echomq.protocol.outbox.records import NotRelayed, Relayed
@@ -49,55 +51,62 @@ class Relay:
     """Works on one database, from one thread. Its methods raise the errors of the database driver and of the server."""
 
     def __init__(
-        self, database: Database, sender: RowSender, middleware: MiddlewareStack, sessions: SessionManager
+        self,
+        database: Database,
+        sender: RowSender,
+        tags: ServerTags,
+        middleware: MiddlewareStack,
+        sessions: SessionManager,
     ) -> None:
-        self._database = database
+        self._database = OutboxDatabase(database, sessions.namespace)
         self._sender = sender
+        self._tags = tags
+        self._foreign_tags: set[str] = set()
         self._middleware = middleware
-        self._namespace = sessions.namespace
         self._replicas = ReplicaCheck(sessions)
+
+    def is_in_use(self) -> bool:
+        """Return whether the database can have rows. The other methods assume so."""
+        return self._database.is_in_use()
+
+    def is_own(self, tag: str) -> bool:
+        """Return whether workers take the rows that have a server's tag."""
+        return tag == self._tags.own or bool(self._tags.look_up([tag]))
 
     def step(self) -> bool:
         """Relay one batch of the rows that are due, and return whether there may be more."""
         read_at_ms = SYSTEM_CLOCK.unix_ms()
-        rows = self._run(lambda table: table.claim(_BATCH_SIZE, LEASE_MS))
-        sent = self._send([claimed for claimed in rows if claimed.state is RowState.PENDING], read_at_ms)
-        # A claimed row is already done if an earlier step could not delete it yet.
-        self._delete([*self._confirm(sent), *(claimed for claimed in rows if claimed.state is RowState.DONE)])
+        rows = self._read_own(lambda table: table.claim(_BATCH_SIZE, LEASE_MS))
+        self._tags.record()  # Workers with the next URL of this server then take the rows of this one.
+        self._relay(rows, read_at_ms)
         return len(rows) == _BATCH_SIZE
 
     def status(self) -> OutboxStatus:
         """Summarize the table."""
-        return self._run(OutboxTable.status)
+        return self._read_own(OutboxTable.status)
 
     def pending(self, limit: int, *, failed_only: bool = False) -> list[ListedRow]:
-        """Return the oldest rows that no relay has finished with."""
-        return self._run(lambda table: table.pending(limit, failed_only=failed_only))
+        """Return the oldest rows that no relay has finished with, of any server."""
+        return self._database.run(lambda table: table.pending(limit, failed_only=failed_only))
 
-    def count_failed(self, job_ids: Collection[str] = ()) -> int:
-        """Count the rows that have failed, of these jobs or else of all."""
-        return sum(len(rows) for rows, _ in self._failed(job_ids))
+    def select(self, selection: Selection) -> set[int]:
+        """Return the ids of the selected rows that are pending."""
+        pages = self._pages(selection)
+        return {claimed.id for rows, _ in pages for claimed in rows if claimed.state is RowState.PENDING}
 
-    def retry(self, job_ids: Collection[str] = ()) -> int:
-        """Send the rows that `count_failed` counts now, and return how many have been sent."""
+    def send(self, selection: Selection) -> int:
+        """Send the selected rows now, and return how many have been sent."""
+        return sum(self._relay(rows, read_at_ms) for rows, read_at_ms in self._pages(selection))
+
+    def drop(self, selection: Selection, row_ids: Collection[int]) -> int:
+        """Delete the rows that `select` has returned, unless they have been sent since. Return their number."""
         count = 0
-        for rows, read_at_ms in self._failed(job_ids):
-            self._delete(self._confirm(sent := self._send(rows, read_at_ms)))
-            count += len(sent)
-        return count
-
-    def list_failed(self, job_ids: Collection[str] = ()) -> set[int]:
-        """Return the ids of the rows that `count_failed` counts."""
-        return {claimed.id for rows, _ in self._failed(job_ids) for claimed in rows}
-
-    def drop(self, job_ids: Collection[str], row_ids: Collection[int]) -> int:
-        """Delete the rows that `list_failed` has returned, unless they have been sent since. Return their number."""
-        count = 0
-        for page, _ in self._failed(job_ids):
+        for page, _ in self._pages(selection):
             if not (rows := [claimed for claimed in page if claimed.id in row_ids]):
                 continue
             self._mark_done(rows)
-            for claimed in (each for each in rows if not each.row.is_change):
+            # The jobs of another server are not this deployment's, and most of them have run.
+            for claimed in (each for each in rows if not each.row.is_change and selection.server is None):
                 discarded = DiscardedJob(claimed.row.job_id, DiscardReason.NOT_SENT, "dropped from the outbox")
                 self._middleware.run_discard_hooks(discarded)
             self._delete(rows)
@@ -109,12 +118,20 @@ class Relay:
         self._replicas.close()
         self._database.close()
 
-    def _failed(self, job_ids: Collection[str]) -> Iterator[tuple[list[ClaimedRow], int]]:
+    def _pages(self, selection: Selection) -> Iterator[tuple[list[ClaimedRow], int]]:
         """Yield pages of rows, with the time at which each was read."""
-        after, read_at_ms = 0, SYSTEM_CLOCK.unix_ms()
-        while rows := self._run(lambda table: table.failed(job_ids, after=after, limit=_BATCH_SIZE)):  # noqa: B023
+        after, read_at_ms, adopted = 0, SYSTEM_CLOCK.unix_ms(), [selection.server] if selection.server else []
+        select = partial(OutboxTable.select, selection=selection, limit=_BATCH_SIZE)
+        while rows := self._read_own(partial(select, after=after), adopted):
             yield rows, read_at_ms
             after, read_at_ms = rows[-1].id, SYSTEM_CLOCK.unix_ms()
+
+    def _relay(self, rows: Sequence[ClaimedRow], read_at_ms: int) -> int:
+        """Take rows through the remaining steps, and return how many have been sent."""
+        sent = self._send([claimed for claimed in rows if claimed.state is RowState.PENDING], read_at_ms)
+        # A row is already done if an earlier step could not delete it yet.
+        self._delete([*self._confirm(sent), *(claimed for claimed in rows if claimed.state is RowState.DONE)])
+        return len(sent)
 
     def _send(self, rows: Sequence[ClaimedRow], read_at_ms: int) -> dict[ClaimedRow, Relayed]:
         """Send rows, and return the rows that have reached the primary.
@@ -136,7 +153,7 @@ class Relay:
                 delay_ms = min(_MIN_RETRY_DELAY_MS << min(claimed.failures, 16), _MAX_RETRY_DELAY_MS)
                 rejected[reason, delay_ms].append(claimed)
         if blocked:
-            self._run(lambda table: table.postpone(blocked, LEASE_MS))
+            self._database.run(lambda table: table.postpone(blocked, LEASE_MS))
         for (reason, delay_ms), group in rejected.items():
             self._mark_failed(group, reason, delay_ms)
         if not sent and not rejected and (errors := [error for error in outcomes if isinstance(error, Exception)]):
@@ -155,7 +172,7 @@ class Relay:
         waiting = self._find_waiting(sent, checks)
         # These rows failed earlier but have now been sent, so operators should no longer see them as failed.
         if recovered := [claimed for claimed in waiting if claimed.failures]:
-            self._run(lambda table: table.clear_failures(recovered))
+            self._database.run(lambda table: table.clear_failures(recovered))
         done = [claimed for claimed in sent if claimed not in waiting]
         for claimed in done:
             if (other := sent[claimed].duplicate_of) not in (None, claimed.row.job_id):
@@ -167,10 +184,10 @@ class Relay:
 
     def _mark_done(self, rows: Sequence[ClaimedRow]) -> None:
         if rows:
-            self._run(lambda table: table.mark_done(rows))
+            self._database.run(lambda table: table.mark_done(rows))
 
     def _mark_failed(self, rows: Sequence[ClaimedRow], reason: str, delay_ms: int) -> None:
-        self._run(lambda table: table.mark_failed(rows, reason, delay_ms))
+        self._database.run(lambda table: table.mark_failed(rows, reason, delay_ms))
         if new := [claimed.row for claimed in rows if not claimed.failures]:
             others = f" and {len(new) - 1} more" if len(new) > 1 else ""
             LOG.warning("Job %s (%s)%s cannot leave the outbox yet: %s", new[0].job_id, new[0].name, others, reason)
@@ -181,15 +198,15 @@ class Relay:
         rows = [claimed for claimed in rows if claimed.row in finished]
         waiting = self._find_waiting(rows, self._sender.finish_calls([claimed.row for claimed in rows]))
         if deletable := [claimed for claimed in rows if claimed not in waiting]:
-            self._run(lambda table: table.delete(deletable))
+            self._database.run(lambda table: table.delete(deletable))
 
     def _find_waiting(self, rows: Iterable[ClaimedRow], checks: Sequence[Check]) -> set[ClaimedRow]:
         unreplicated = self._replicas.find_waiting(checks)
         oldest_ms = SYSTEM_CLOCK.unix_ms() - _MAX_WAITING_AGE_MS
         return {claimed for claimed in rows if claimed.row in unreplicated and claimed.created_at_ms > oldest_ms}
 
-    def _run[T](self, work: Callable[[OutboxTable], T]) -> T:
-        return self._database.run(lambda execute, lock: work(OutboxTable(execute, self._namespace, lock)))
+    def _read_own[T](self, read: Callable[[OutboxTable], T], adopted: Sequence[str] = ()) -> T:
+        return self._tags.read_own(partial(self._database.run, read), foreign=self._foreign_tags, adopted=adopted)
 
 
 def _describe_rejection(outcome: Outcome, row: OutboxRow) -> str | None:

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
-from echomq._utils.errors import task_mismatch_error
+from echomq._utils.errors import OutboxUnavailableError, task_mismatch_error
 from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.runner_aio import AsyncSessionRunner
 from echomq.engine.session.session import SessionManager
@@ -222,7 +222,12 @@ class AsyncJobRequests:
         if (outbox := self._backend.get_outbox()) is None:
             return await self._search_queues(handle)
         names = handle.definition.names if cancels else ()
-        found = await AsyncWaits.for_database(partial(outbox.send_stored, handle.job_id, cancel=names))
+        try:
+            found = await AsyncWaits.for_database(partial(outbox.send_stored, handle.job_id, cancel=names))
+        except OutboxUnavailableError:
+            if (elsewhere := await self._search_queues(handle)) is None:
+                raise
+            return elsewhere
         if isinstance(found, RowOutcome):
             return found
         await self._clients.check_task(handle)

@@ -12,6 +12,7 @@ target, the jobs of an ordered limit, and debounced jobs.
 
 import hashlib
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from enum import StrEnum
 from typing import Any, Final, cast
 
@@ -144,6 +145,8 @@ class RowData(msgspec.Struct, frozen=True, omit_defaults=True):
         change: What to do instead of any calls.
         version: The producer's data version. The row carries it because the producer may never have reached the server,
             where versions are normally compared.
+        other_key: Encryption changes the names from which order keys are derived. While it is being turned on or off,
+            this is the order key that processes with the other setting use. The row follows their rows too.
     """
 
     calls: list[StoredCall]
@@ -153,6 +156,14 @@ class RowData(msgspec.Struct, frozen=True, omit_defaults=True):
     is_scheduled: bool = False
     change: Change | None = None
     version: int = 1
+    other_key: str | None = None
+
+
+class _OtherKey(msgspec.Struct):
+    other_key: str | None = None
+
+
+_OTHER_KEY_DECODER: Final = msgspec.msgpack.Decoder(_OtherKey)
 
 
 class OutboxRow(msgspec.Struct, eq=False):
@@ -163,9 +174,8 @@ class OutboxRow(msgspec.Struct, eq=False):
         name: The name of the task or workflow, or the `Action` of a change.
         order_key: Rows that share one are sent in the order in which they were stored.
         data: An encoded `RowData`.
-        previous: The marker id of the last earlier row with this order key that was pending when this one was read.
-        other_key: Encryption changes the names from which order keys are derived. While it is being turned on or off,
-            this is the order key that processes with the other setting use. It is not stored.
+        previous: The marker id of the last earlier row with this order key that was pending when this one was linked.
+            Until then, it names no row, so that the server holds this one back.
     """
 
     marker_id: str
@@ -175,13 +185,23 @@ class OutboxRow(msgspec.Struct, eq=False):
     order_key: str | None
     data: bytes
     previous: str | None = None
-    other_key: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.order_key:
+            self.previous = "unlinked"
 
     @property
     def is_change(self) -> bool:
         """Whether the row changes something that exists."""
         # A task's name has no space, so it never equals an action. A workflow's name could, but it has no order key.
         return self.order_key is not None and self.name in _ACTIONS
+
+
+def read_other_key(row: OutboxRow) -> str | None:
+    """Return `RowData.other_key` without decoding the rest. A malformed row is reported when it is sent."""
+    with suppress(msgspec.DecodeError, UnicodeError):
+        return _OTHER_KEY_DECODER.decode(row.data).other_key
+    return None
 
 
 def message_row(message: Message[Any], route: _Route, now_ms: int, *, has_chosen_id: bool) -> OutboxRow:
@@ -193,17 +213,16 @@ def message_row(message: Message[Any], route: _Route, now_ms: int, *, has_chosen
     if expires_at is not None and job.delay_ms is not None:
         job = msgspec.structs.replace(job, delay_ms=None, at_ms=now_ms + job.delay_ms)
     keys = route(message.definition.queue, job)
+    # There are zero, one or two keys, so pad them with None.
+    order_key, other_key, *_ = *_order_keys(keys, job), None, None
     data = RowData(
         [store_call(encrypt_call(message.definition.get_keyring(), enqueue_job(keys, job)))],
         has_chosen_id,
         lane=None if job.lane is None else lane_name(job.lane),
         is_scheduled=job.delay_ms is not None or job.at_ms is not None,
+        other_key=other_key,
     )
-    # There are zero, one or two keys, so pad them with None.
-    order_key, other_key, *_ = *_order_keys(keys, job), None, None
-    row = _new_row(keys, job.job_id, message.definition.name, order_key, data)
-    row.other_key = other_key
-    return row
+    return _new_row(keys, job.job_id, message.definition.name, order_key, data)
 
 
 def workflow_row(

@@ -15,14 +15,17 @@ guessing. An *outbox* is an optional table in the application's database that st
 import logging
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from echomq.engine.tasks.context import CURRENT_STEP
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.middleware import Middleware, MiddlewareStack
 from echomq.engine.tasks.options.on_commit import Deferral, OnCommit, missing_integration_error
 from echomq.errors import InvalidOptionError
+
+if TYPE_CHECKING:
+    from echomq.features.transactions.database import Database
 
 _FIRST_WORD: Final = re.compile(r"(?:[\s(]|/\*.*?\*/|--.*?\n)*+(\w*)", re.DOTALL)
 _READS: Final = frozenset(
@@ -81,8 +84,8 @@ class TransactionSource(ABC):
         """
 
     @abstractmethod
-    def outbox_databases(self) -> Sequence[Callable[[], Any]]:
-        """Return a factory of a `Database` for each outbox table."""
+    def outbox_databases(self) -> "Sequence[Database]":
+        """Return the databases that have, or may have, an outbox table."""
 
 
 class Transactions:
@@ -135,7 +138,7 @@ class TransactionalStack(MiddlewareStack):
 
     def __init__(self) -> None:
         super().__init__()
-        self.outbox_databases: list[Callable[[], Any]] = []
+        self.outbox_databases: list[Database] = []
         self.transactions = Transactions()
 
     def add(self, middleware: Middleware) -> None:
@@ -145,8 +148,8 @@ class TransactionalStack(MiddlewareStack):
         self.find_outbox_databases()
 
     def find_outbox_databases(self) -> None:
-        """Update `outbox_databases`, the factories of the databases in which the middleware stores jobs."""
-        self.outbox_databases = [create for source in self.transactions.sources for create in source.outbox_databases()]
+        """Update `outbox_databases`, the databases in which the middleware stores jobs."""
+        self.outbox_databases = [each for source in self.transactions.sources for each in source.outbox_databases()]
 
     def _is_integration(self, middleware: Middleware) -> bool:
         return isinstance(middleware, TransactionSource)

@@ -37,7 +37,7 @@ from echomq.features.transactions.deferred import (
     OutboxEntry,
     RowOutcome,
 )
-from echomq.features.transactions.rows import Change, change_row, order_keys_of
+from echomq.features.transactions.rows import Action, Change, change_row, order_keys_of
 from echomq.features.transactions.selection import TransactionalStack
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -107,7 +107,10 @@ class SyncChangeDeferrer:
             return False
         # Outside a transaction, use the outbox if the server is down or earlier changes of the target wait there.
         if (deferral := self._find_transaction(on_commit)) is None and (outbox := self._get_outbox()) is not None:
-            deferral = SyncWaits.for_database(partial(outbox.divert, [change.order_key(self._namespace)]))
+            # A cancellation ends its target whichever change comes first, so it need not wait for the database.
+            is_strict = change.action not in (Action.CANCEL, Action.CANCEL_WORKFLOW)
+            keys = [change.order_key(self._namespace)]
+            deferral = SyncWaits.for_database(partial(outbox.divert, keys, is_strict=is_strict))
         if deferral is None:
             return False
         send = DeferredSend(

@@ -1,34 +1,48 @@
 """The SQL of the outbox, which PostgreSQL, MySQL, MariaDB and SQLite all accept.
 
-The *outbox* is a table in the application's database. A row is a job, a workflow, or a change such as a cancellation.
-Producers insert rows in the application's own transaction. A *relay* in each worker claims them, sends them to the
-queue's server, marks them as done and deletes them.
+Producers insert rows in the application's own transaction, where they read none: a read would see an old snapshot, and
+could make a serializable transaction fail. Relays claim the rows, send them, mark them as done and delete them.
 
-`marker_id` names the row's *marker*, the key by which the server remembers that the row was sent. Rows with the same
-`order_key` must arrive in order. Each such row is therefore read with the marker id of the `previous` pending row, and
-the server refuses it until that marker exists. `due_at_ms` is when a relay may next claim the row, and is 0 until the
-first claim.
+`marker_id` names the row's *marker*, the key by which the server remembers that the row was sent. It consists of the
+tag of the producer's server (see `servers.py`), a hyphen, the tag of the database (see `access.py`) and random digits.
+Before echomq 0.3, it only had random digits.
+
+Rows with the same `order_key` must arrive in the order of their ids. Before such a row is sent, it is *linked* to the
+previous pending row, and the server refuses it until that row's marker exists. `due_at_ms` is when a relay may next
+claim the row, and is 0 until the first claim.
 
 Times are from the local clock. They only schedule work and measure the lag, so clock skew cannot lose a job.
 """
 
-from collections.abc import Collection, Sequence
+import hashlib
+from collections.abc import Collection, Iterable, Sequence
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.features.transactions.database import Execute, Obstacle, to_obstacle
-from echomq.features.transactions.rows import OutboxRow
+from echomq.features.transactions.rows import OutboxRow, read_other_key
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import split_batches
 
 TABLE_NAME: Final = "echomq_outbox"
 
+TAG_LENGTH: Final = 8
+
+UNRELAYED_AFTER_MS = 300_000
+"""If no relay has claimed a row for this long, the row has none. Relays try each row at least once a minute."""
+
+_DATABASE_TAG_LENGTH: Final = 5
 _COLUMNS: Final = "marker_id, job_id, queue, name, order_key, data"
 _NEW_COLUMNS: Final = f"{_COLUMNS}, namespace, created_at_ms, state, due_at_ms, failures"
-_INSERT: Final = f"INSERT INTO {TABLE_NAME} ({_NEW_COLUMNS})"
+_SERVER: Final = (
+    f"CASE WHEN SUBSTR(marker_id, {TAG_LENGTH + 1}, 1) = '-' THEN SUBSTR(marker_id, 1, {TAG_LENGTH}) ELSE '' END"
+)
+_IN_DATABASE: Final = f"SUBSTR(marker_id, {TAG_LENGTH + 1}, {_DATABASE_TAG_LENGTH + 1}) = %s"
+_HAS_NAMESAKES: Final = f"EXISTS (SELECT 1 FROM pg_class WHERE relname = '{TABLE_NAME}' OFFSET 1)"
+_SAVEPOINT: Final = f"SAVEPOINT {TABLE_NAME}"
 # MySQL's `=` ignores case by default, but can use an index. `REPLACE` respects case in every database.
 _IN_NAMESPACE: Final = "namespace = %s AND REPLACE(namespace, %s, '') = ''"
 _MAX_COUNTED_ROWS: Final = 100_000
@@ -53,7 +67,7 @@ class ClaimedRow(NamedTuple):
 
 
 class ListedRow(NamedTuple):
-    """A pending row, for operators. `error` is the reason of the last of its `failures`."""
+    """A pending row, for operators. `error` is the reason of the last of its `failures`, and `server` its tag."""
 
     job_id: str
     queue: str
@@ -61,6 +75,7 @@ class ListedRow(NamedTuple):
     created_at_ms: int
     failures: int
     error: str | None
+    server: str
 
 
 class OutboxStatus(Struct, frozen=True):
@@ -71,87 +86,185 @@ class OutboxStatus(Struct, frozen=True):
         failed: How many of those the server has rejected.
         lag: The age in seconds of the oldest pending row that has not been rejected.
         error: Why a table could not be read, if it could not.
+        unrelayed: The number of rows that are for other servers and that no worker relays, by the hash of the server's
+            address. The other attributes leave out the rows of other servers.
     """
 
     pending: int = 0
     failed: int = 0
     lag: float = 0
     error: str | None = None
+    unrelayed: dict[str, int] = {}
+
+
+class Scope(Struct):
+    """Which servers' rows a read is for. See `ServerTags.read_own`.
+
+    Attributes:
+        own: The tags that stand for the reader's server.
+        foreign: The tags whose rows are left out.
+        unknown: The other tags that the read has met. If there are any, its result must not be used.
+    """
+
+    own: Collection[str] = ()
+    foreign: Sequence[str] = ()
+    unknown: set[str] = field(default_factory=set)
+
+    def meet(self, tags: Iterable[str]) -> None:
+        """Note the tags of rows that have been read."""
+        self.unknown.update(tag for tag in tags if tag and tag not in self.own)
+
+
+class Selection(NamedTuple):
+    """The rows that an operator acts on: all rows of a `server`, or else failed rows, of `job_ids` if there are any."""
+
+    job_ids: Collection[str] = ()
+    server: str | None = None
+
+
+def tag_of_database(name: str | None) -> str:
+    """Return the part of a marker id that names an optional database, or that says that the database is not one."""
+    return hashlib.sha256((name or "").encode(errors="replace")).hexdigest()[:_DATABASE_TAG_LENGTH]
+
+
+def assign_tags(rows: Iterable[OutboxRow], server_tag: str, database_tag: str) -> None:
+    """Replace the first digits of the marker ids of new rows."""
+    prefix = f"{server_tag}-{database_tag}"
+    for row in rows:
+        row.marker_id = prefix + row.marker_id[len(prefix) :]
 
 
 class OutboxTable:
-    """The rows of one namespace, within one transaction."""
+    """The rows of one namespace, within one transaction.
 
-    def __init__(self, execute: Execute, namespace: str | None, lock_clause: str = "") -> None:
+    Args:
+        execute: Runs a statement in the transaction.
+        namespace: The application's namespace.
+        is_postgresql: Whether the database is PostgreSQL.
+        scope: Which servers' rows to read.
+        database_tag: If set, only the rows with this tag are read.
+        lock_clause: Makes a `SELECT` lock rows without waiting.
+        schema: The quoted name of the schema to insert into, instead of the first on the search path.
+    """
+
+    def __init__(
+        self,
+        execute: Execute,
+        namespace: str | None,
+        *,
+        is_postgresql: bool,
+        scope: Scope | None,
+        database_tag: str | None,
+        lock_clause: str,
+        schema: str | None,
+    ) -> None:
         self._execute = execute
         self._namespace = namespace or ""
+        self._is_postgresql = is_postgresql
+        self._scope = scope or Scope()
+        self._database_tag = database_tag
         self._lock_clause = lock_clause
+        self._target = TABLE_NAME if schema is None else f"{schema}.{TABLE_NAME}"
 
-    def find_obstacle(self, *, is_postgresql: bool) -> Obstacle | None:
-        """Return why rows cannot be inserted, if so. `is_postgresql` avoids an error, which aborts a transaction."""
-        if is_postgresql:
-            table = f"to_regclass('{TABLE_NAME}')"  # NULL if it is missing, and so are its privileges.
-            [(is_read_only, is_allowed)] = self._execute(
-                "SELECT current_setting('transaction_read_only') = 'on',"
-                f" has_table_privilege({table}, 'INSERT') AND has_table_privilege({table}, 'SELECT')",
-                [],
-            )
-            if not is_allowed:
-                return Obstacle.MISSING if is_allowed is None else Obstacle.DENIED
-            return Obstacle.READ_ONLY if is_read_only else None
+    def find_obstacle(self) -> Obstacle | None:
+        """Return why rows cannot be inserted, if so."""
+        if self._is_postgresql:
+            return self._find_obstacle_in_catalog()  # An error would abort the transaction.
         try:
-            self.insert_nothing()
+            self._execute(
+                f"INSERT INTO {TABLE_NAME} ({_NEW_COLUMNS}) SELECT {_NEW_COLUMNS} FROM {TABLE_NAME} WHERE 1 = 0", []
+            )
         except Exception as error:
             if (obstacle := to_obstacle(error)) is None:
                 raise
             return obstacle
         return None
 
-    def insert_nothing(self) -> None:
-        """Raise the error that the table or the transaction would cause in `insert`."""
-        self._execute(f"{_INSERT} SELECT {_NEW_COLUMNS} FROM {TABLE_NAME} WHERE 1 = 0", [])
+    def _find_obstacle_in_catalog(self) -> Obstacle | None:
+        # A serializable transaction that has written nothing is spared some failures, unless we make it write.
+        [(is_read_only, has_namesakes, is_allowed)] = self._execute(
+            "SELECT current_setting('transaction_read_only') = 'on' OR"
+            " current_setting('transaction_isolation') = 'serializable' AND txid_current_if_assigned() IS NULL,"
+            f" {_HAS_NAMESAKES}, has_table_privilege(target, 'INSERT') AND has_table_privilege(target, 'SELECT')"
+            " FROM to_regclass(%s) target",  # NULL if the table is missing, and so are its privileges.
+            [self._target],
+        )
+        if is_read_only and is_allowed:
+            return Obstacle.READ_ONLY
+        if has_namesakes and self._target == TABLE_NAME:
+            return Obstacle.AMBIGUOUS
+        return None if is_allowed else Obstacle.MISSING if is_allowed is None else Obstacle.DENIED
+
+    def find_schema(self) -> str:
+        """Return the quoted name of the schema in which this PostgreSQL connection finds the table."""
+        name = "CAST(CAST(relnamespace AS regnamespace) AS text)"
+        return str(self._execute(f"SELECT {name} FROM pg_class WHERE oid = CAST('{TABLE_NAME}' AS regclass)", [])[0][0])
+
+    def is_safe_to_read(self) -> bool:
+        """Return whether one of the application's connections, in autocommit mode, can stand in for our own.
+
+        On PostgreSQL, the connection could see a tenant's table, and even a single serializable read can make other
+        transactions fail.
+        """
+        statement = f"SELECT current_setting('transaction_isolation') = 'serializable' OR {_HAS_NAMESAKES}"
+        return not (self._is_postgresql and self._execute(statement, [])[0][0])
 
     def insert(self, rows: Sequence[OutboxRow]) -> None:
-        """Store rows, and set their `previous`."""
-        # By order key, the marker id of the last pending row.
-        last: dict[str, str] = {}
+        """Store rows."""
         for batch in split_batches(rows, lambda row: len(row.data)):
-            keys = {key for row in batch for key in (row.order_key, row.other_key) if key}
-            last |= self.last_pending(keys.difference(last))
+            shared = self._namespace, SYSTEM_CLOCK.unix_ms()
             values: list[Any] = []
             for row in batch:
-                if row.other_key in last:
-                    self._join_other_chain(row, last)
-                if row.order_key:
-                    row.previous, last[row.order_key] = last.get(row.order_key), row.marker_id
-                values += row.marker_id, str(row.job_id), row.queue, row.name, row.order_key, row.data
-                values += self._namespace, SYSTEM_CLOCK.unix_ms()
+                values += row.marker_id, str(row.job_id), row.queue, row.name, row.order_key, row.data, *shared
             tuples = ", ".join([f"({_placeholders(range(8))}, '{RowState.PENDING}', 0, 0)"] * len(batch))
-            self._execute(f"{_INSERT} VALUES {tuples}", values)
+            self._execute(f"INSERT INTO {self._target.replace('%', '%%')} ({_NEW_COLUMNS}) VALUES {tuples}", values)
 
-    def _join_other_chain(self, row: OutboxRow, last: dict[str, str]) -> None:
-        """Keep rows in order while encryption is being turned on or off, when an order key has two names.
+    def try_insert(self, rows: Sequence[OutboxRow]) -> Exception | None:
+        """Store all rows, or else none and return the error. Raises only if the error has ended the transaction."""
+        self._execute(_SAVEPOINT, [])
+        try:
+            self.insert(rows)
+        except Exception as error:  # Each driver has its own exceptions.
+            try:
+                self._execute(f"ROLLBACK TO {_SAVEPOINT}", [])
+            except Exception:
+                raise error from error.__cause__
+            return error
+        return None
 
-        Pending rows use the row's `other_key`, so the row adopts that name. If there are pending rows under its own
-        name too, they are renamed as well, so that all rows form one sequence.
-        """
-        row.order_key, row.other_key = row.other_key, row.order_key
-        if row.order_key and row.other_key and last.pop(row.other_key, None):
-            statement = f"UPDATE {TABLE_NAME} SET order_key = %s WHERE order_key = %s"
-            self._execute(statement, [row.order_key, row.other_key])
-            last |= self.last_pending([row.order_key])
+    def link(self, rows: Sequence[OutboxRow]) -> None:
+        """Set `previous` in the committed rows that have an order key."""
+        is_own, tags = self._is_own()
+        earlier = f"SELECT marker_id FROM {TABLE_NAME} WHERE state = '{RowState.PENDING}' AND {is_own}"
+        last = "ORDER BY id DESC LIMIT 1"
+        for batch in split_batches([row for row in rows if row.order_key], lambda _: 0):
+            by_marker, job_ids = {row.marker_id: row for row in batch}, {str(row.job_id) for row in batch}
+            found = self._execute(
+                f"SELECT id, marker_id, ({earlier} AND order_key = own.order_key AND id < own.id {last})"
+                f" FROM {TABLE_NAME} own"
+                f" WHERE job_id IN ({_placeholders(job_ids)}) AND marker_id IN ({_placeholders(by_marker)})",
+                [*tags, *job_ids, *by_marker],
+            )
+            for id_, marker_id, previous in found:
+                row = by_marker[marker_id]
+                row.previous = previous
+                if other_key := read_other_key(row):
+                    statement = f"{earlier} AND order_key IN (%s, %s) AND id < %s {last}"
+                    [(row.previous,)] = self._execute(statement, [*tags, row.order_key, other_key, id_]) or [(None,)]
+                self._scope.meet([_server_of(row.previous or "")])
 
-    def last_pending(self, order_keys: Collection[str]) -> dict[str, str]:
-        """Return the marker id of the last pending row of each key that has one."""
-        if not order_keys:
-            return {}
-        found = self._execute(
-            f"SELECT order_key, marker_id FROM {TABLE_NAME} JOIN (SELECT MAX(id) AS last_id FROM {TABLE_NAME}"
-            f" WHERE order_key IN ({_placeholders(order_keys)}) AND state = '{RowState.PENDING}' GROUP BY order_key)"
-            " latest ON id = last_id",
-            [*order_keys],
-        )
-        return {row[0]: row[1] for row in found}
+    def has_pending(self, order_keys: Collection[str]) -> bool:
+        """Return whether a pending row has one of these order keys."""
+        is_own, tags = self._is_own()
+        for batch in split_batches([*order_keys], len):
+            if found := self._execute(
+                f"SELECT marker_id FROM {TABLE_NAME} WHERE order_key IN ({_placeholders(batch)})"
+                f" AND state = '{RowState.PENDING}' AND {is_own} LIMIT 1",
+                [*batch, *tags],
+            ):
+                self._scope.meet([_server_of(found[0][0])])
+                return True
+        return False
 
     def claim(self, limit: int, lease_ms: int) -> list[ClaimedRow]:
         """Return the rows that are due, oldest first, and hide them from other relays for a while.
@@ -161,7 +274,8 @@ class OutboxTable:
         rows = self._read(
             f"due_at_ms <= %s ORDER BY due_at_ms, id LIMIT {limit} {self._lock_clause}", [SYSTEM_CLOCK.unix_ms()]
         )
-        self._change(f"UPDATE {TABLE_NAME} SET due_at_ms = %s", [SYSTEM_CLOCK.unix_ms() + lease_ms], rows)
+        if not self._scope.unknown:
+            self._change(f"UPDATE {TABLE_NAME} SET due_at_ms = %s", [SYSTEM_CLOCK.unix_ms() + lease_ms], rows)
         return rows
 
     def find(self, job_id: JobId) -> list[OutboxRow]:
@@ -170,33 +284,49 @@ class OutboxTable:
         condition = f"state = '{RowState.PENDING}' {selected} ORDER BY id LIMIT {_MAX_ROWS_PER_JOB}"
         return [claimed.row for claimed in self._read(condition, values) if not claimed.row.is_change]
 
-    def failed(self, job_ids: Collection[str], *, after: int, limit: int) -> list[ClaimedRow]:
-        """Return a page of the pending rows that have failed, of these jobs or else of all."""
-        selected, values = _of_jobs(job_ids) if job_ids else ("", [])
-        condition = f"state = '{RowState.PENDING}' AND failures > 0 AND id > %s {selected}"
-        return self._read(f"{condition} ORDER BY id LIMIT {limit}", [after, *values])
+    def select(self, selection: Selection, *, after: int, limit: int) -> list[ClaimedRow]:
+        """Return a page of the rows that an operator has selected."""
+        if selection.server is None:
+            selected, values = _of_jobs(selection.job_ids) if selection.job_ids else ("", [])
+            condition = f"state = '{RowState.PENDING}' AND failures > 0 {selected}"
+        else:
+            condition, values = f"{_SERVER} = %s", [selection.server]
+        return self._read(f"{condition} AND id > %s ORDER BY id LIMIT {limit}", [*values, after])
 
     def _read(self, condition: str, values: Sequence[Any]) -> list[ClaimedRow]:
-        previous = (
-            f"SELECT earlier.marker_id FROM {TABLE_NAME} earlier WHERE earlier.order_key = own.order_key"
-            f" AND earlier.id < own.id AND earlier.state = '{RowState.PENDING}' ORDER BY earlier.id DESC LIMIT 1"
-        )
+        in_scope, scope_values = self._in_scope()
         found = self._execute(
-            f"SELECT id, state, failures, created_at_ms, {_COLUMNS},"
-            f" CASE WHEN order_key IS NOT NULL THEN ({previous}) END"
-            f" FROM {TABLE_NAME} own WHERE {_IN_NAMESPACE} AND {condition}",
-            [self._namespace, self._namespace, *values],
+            f"SELECT id, state, failures, created_at_ms, {_COLUMNS} FROM {TABLE_NAME} WHERE {in_scope} AND {condition}",
+            [*scope_values, *values],
         )
-        return sorted(
+        rows = sorted(
             ClaimedRow(
                 id_,
                 RowState(state),
                 failures,
                 created_at_ms,
-                OutboxRow(marker_id, JobId.from_server(job_id.encode()), queue, name, order_key, bytes(data), earlier),
+                OutboxRow(marker_id, JobId.from_server(job_id.encode()), queue, name, order_key, bytes(data)),
             )
-            for id_, state, failures, created_at_ms, marker_id, job_id, queue, name, order_key, data, earlier in found
+            for id_, state, failures, created_at_ms, marker_id, job_id, queue, name, order_key, data in found
         )
+        self._scope.meet({_server_of(claimed.row.marker_id) for claimed in rows})
+        self.link([claimed.row for claimed in rows])
+        return rows
+
+    def _is_own(self) -> tuple[str, Sequence[str]]:
+        """Return a condition that leaves out the foreign rows, and its values."""
+        tags = self._scope.foreign
+        return (f"{_SERVER} NOT IN ({_placeholders(tags)})" if tags else "1 = 1"), tags
+
+    def _in_application(self) -> tuple[str, list[str]]:
+        """Return the condition for the rows of this namespace and database, of any server, and its values."""
+        if self._database_tag is None:
+            return _IN_NAMESPACE, [self._namespace, self._namespace]
+        return f"{_IN_NAMESPACE} AND {_IN_DATABASE}", [self._namespace, self._namespace, f"-{self._database_tag}"]
+
+    def _in_scope(self) -> tuple[str, list[str]]:
+        (in_application, values), (is_own, tags) = self._in_application(), self._is_own()
+        return f"{in_application} AND {is_own}", [*values, *tags]
 
     def mark_done(self, rows: Sequence[ClaimedRow]) -> None:
         """Keep rows from being sent again."""
@@ -233,34 +363,56 @@ class OutboxTable:
             self._execute(f"{statement} WHERE id IN ({listed}) AND marker_id IN ({listed})", [*values, *identities])
 
     def pending(self, limit: int, *, failed_only: bool) -> list[ListedRow]:
-        """Return the oldest pending rows."""
+        """Return the oldest pending rows, of any server."""
+        in_application, values = self._in_application()
         found = self._execute(
-            f"SELECT job_id, queue, name, created_at_ms, failures, error FROM {TABLE_NAME} WHERE {_IN_NAMESPACE}"
-            f" AND state = '{RowState.PENDING}' AND failures >= %s ORDER BY id LIMIT {limit}",
-            [self._namespace, self._namespace, int(failed_only)],
+            f"SELECT job_id, queue, name, created_at_ms, failures, error, {_SERVER} FROM {TABLE_NAME} WHERE"
+            f" {in_application} AND state = '{RowState.PENDING}' AND failures >= %s ORDER BY id LIMIT {limit}",
+            [*values, int(failed_only)],
         )
         return [ListedRow(*row) for row in found]
 
-    def unclaimed_for_ms(self) -> int:
-        """Return the age of the oldest row that no relay has read, or 0 if there is none."""
+    def unclaimed_for_ms(self, server_tag: str) -> int:
+        """Return the age of the oldest row with a tag that no relay has read, or 0 if there is none."""
+        in_application, values = self._in_application()
         found = self._execute(
-            f"SELECT created_at_ms FROM {TABLE_NAME} WHERE due_at_ms = 0 AND {_IN_NAMESPACE}"
+            f"SELECT created_at_ms FROM {TABLE_NAME} WHERE due_at_ms = 0 AND {in_application} AND {_SERVER} = %s"
             " ORDER BY due_at_ms, id LIMIT 1",
-            [self._namespace, self._namespace],
+            [*values, server_tag],
         )
         return SYSTEM_CLOCK.unix_ms() - int(found[0][0]) if found else 0
 
     def status(self) -> OutboxStatus:
         """Summarize the oldest 100,000 pending rows."""
-        [(pending, failed, oldest_ms)] = self._execute(
-            "SELECT COUNT(*), COUNT(CASE WHEN failures > 0 THEN 1 END), MIN(CASE WHEN failures = 0 THEN created_at_ms"
-            f" END) FROM (SELECT failures, created_at_ms FROM {TABLE_NAME} WHERE {_IN_NAMESPACE}"
-            f" AND state = '{RowState.PENDING}' ORDER BY id LIMIT {_MAX_COUNTED_ROWS}) oldest",
-            [self._namespace, self._namespace],
-        )
+        own = self._summarize(*self._in_scope())
+        self._scope.meet(tag for tag, *_ in own)
+        oldest_ms = min((oldest_ms for *_, oldest_ms in own if oldest_ms is not None), default=None)
         return OutboxStatus(
-            pending, failed, 0 if oldest_ms is None else max(SYSTEM_CLOCK.unix_ms() - oldest_ms, 0) / 1000
+            pending=sum(pending for _, pending, _, _ in own),
+            failed=sum(failed for _, _, failed, _ in own),
+            lag=0 if oldest_ms is None else max(SYSTEM_CLOCK.unix_ms() - oldest_ms, 0) / 1000,
+            unrelayed=self._count_unrelayed() if self._scope.foreign else {},
         )
+
+    def _count_unrelayed(self) -> dict[str, int]:
+        (in_application, values), (is_own, tags) = self._in_application(), self._is_own()
+        before_ms = SYSTEM_CLOCK.unix_ms() - UNRELAYED_AFTER_MS
+        condition = f"{in_application} AND NOT {is_own} AND created_at_ms <= %s AND due_at_ms <= %s"
+        return {tag: count for tag, count, _, _ in self._summarize(condition, [*values, *tags, before_ms, before_ms])}
+
+    def _summarize(self, condition: str, values: Sequence[Any]) -> Sequence[Sequence[Any]]:
+        """Return each tag with its pending and its failed rows, and the time of its oldest row that has not failed."""
+        return self._execute(
+            "SELECT tag, COUNT(*), COUNT(CASE WHEN failures > 0 THEN 1 END), MIN(CASE WHEN failures = 0 THEN"
+            f" created_at_ms END) FROM (SELECT {_SERVER} AS tag, failures, created_at_ms FROM {TABLE_NAME} WHERE"
+            f" {condition} AND state = '{RowState.PENDING}' ORDER BY id LIMIT {_MAX_COUNTED_ROWS}) oldest GROUP BY tag",
+            values,
+        )
+
+
+def _server_of(marker_id: str) -> str:
+    """Return the tag of a row's server, which is empty if the row has none. `_SERVER` is the same in SQL."""
+    return marker_id[:TAG_LENGTH] if marker_id[TAG_LENGTH : TAG_LENGTH + 1] == "-" else ""
 
 
 def _of_jobs(job_ids: Collection[str]) -> tuple[str, list[object]]:

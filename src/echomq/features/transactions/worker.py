@@ -9,16 +9,15 @@ import asyncio
 import contextlib
 import logging
 import threading
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from typing import Final, Self
 
-from echomq._redaction import redact
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.event_loop import run_in_thread
 from echomq._utils.log_throttle import LogThrottle
-from echomq._utils.text import ellipsize
 from echomq.errors import EchoMQError
-from echomq.features.transactions.database import Obstacle, to_obstacle
+from echomq.features.transactions.database import describe_error
 from echomq.features.transactions.relay import Relay
 from echomq.features.transactions.sender import LOG
 from echomq.features.transactions.table import OutboxStatus
@@ -28,7 +27,7 @@ POLL_INTERVAL_S = 1.0
 _STATUS_INTERVAL_S: Final = 5.0
 _START_TIMEOUT_S: Final = 2.0
 _STOP_TIMEOUT_S: Final = 1.0
-_MAX_ERROR_LENGTH: Final = 300
+_MAX_UNRELAYED_SERVERS: Final = 10
 
 
 class OutboxRelays(contextlib.AbstractAsyncContextManager["OutboxRelays"]):
@@ -50,6 +49,9 @@ class OutboxRelays(contextlib.AbstractAsyncContextManager["OutboxRelays"]):
             sum(status.failed for status in readings),
             max(status.lag for status in readings),
             next((status.error for status in readings if status.error), None),
+            dict(
+                sum((Counter(status.unrelayed) for status in readings), Counter()).most_common(_MAX_UNRELAYED_SERVERS)
+            ),
         )
 
     async def __aenter__(self) -> Self:
@@ -78,6 +80,7 @@ class _RelayThread(threading.Thread):
         self._status: OutboxStatus | None = None
         self._read_at = SYSTEM_CLOCK.monotonic()
         self._log_throttle = LogThrottle()
+        self._unrelayed: set[str] = set()
 
     def status(self) -> OutboxStatus | None:
         return self._status
@@ -102,22 +105,34 @@ class _RelayThread(threading.Thread):
         """Relay a batch, and return whether to continue at once."""
         has_more = False
         try:
-            try:
+            if not self._relay.is_in_use():
+                return False
+            with self._tolerating_server_errors():
                 has_more = self._relay.step()
-            except EchoMQError as error:
-                # The worker's other services already log an outage of the server, so only log that for debugging.
-                level = logging.DEBUG if error.is_transient else self._log_throttle.level(error.__class__.__name__)
-                LOG.log(level, "Failed to relay the outbox, retrying: %s", error)
             is_outdated = SYSTEM_CLOCK.monotonic() - self._read_at > _STATUS_INTERVAL_S
             if self._status is None or self._status.error or is_outdated:
-                self._status, self._read_at = self._relay.status(), SYSTEM_CLOCK.monotonic()
+                with self._tolerating_server_errors():
+                    self._status, self._read_at = self._relay.status(), SYSTEM_CLOCK.monotonic()
+                    self._report_unrelayed(self._status)
         except BaseException as error:  # Drivers, and the application's code that they call, can raise anything.
-            reason = ellipsize(redact(f"{type(error).__name__}: {error}").partition("\n")[0], _MAX_ERROR_LENGTH)
-            if (obstacle := to_obstacle(error)) in (Obstacle.MISSING, Obstacle.DENIED):
-                reason = f"{obstacle.value}."
+            reason = describe_error(error)
             self._status, self._read_at = OutboxStatus(error=reason), SYSTEM_CLOCK.monotonic()
             LOG.log(self._log_throttle.level(reason), "Failed to use the outbox table, retrying: %s", reason)
             with contextlib.suppress(Exception):
                 self._relay.close()
             return False
         return has_more
+
+    @contextlib.contextmanager
+    def _tolerating_server_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except EchoMQError as error:
+            # The worker's other services already log an outage of the server, so only log that for debugging.
+            level = logging.DEBUG if error.is_transient else self._log_throttle.level(error.__class__.__name__)
+            LOG.log(level, "Failed to relay the outbox, retrying: %s", error)
+
+    def _report_unrelayed(self, status: OutboxStatus) -> None:
+        if status.unrelayed.keys() - self._unrelayed:
+            LOG.warning("The outbox has jobs for another server, which no worker relays. See `echomq doctor`.")
+        self._unrelayed = {*status.unrelayed}
