@@ -12,6 +12,7 @@ from echomq.app import state_of
 from echomq.errors import EchoMQError
 from echomq.features.transactions import producer, replication
 from echomq.features.transactions.sender import RowSender
+from echomq.features.transactions.table import Selection
 from tests.faults.failover.test_loading_replica import loading
 from tests.integration.features.transactions.shop import Recorder, Shop, create_engine
 from tests.support.connection import RawConnection
@@ -169,7 +170,7 @@ def test_waiting_row_no_longer_counts_as_failed(pair: FailoverPair, shop: Relaye
         shop.ship.enqueue(1)
     shop.update_rows(failures=1, error="The queue was full")
 
-    assert shop.running_relay.retry() == 1
+    assert shop.running_relay.send(Selection()) == 1
 
     status = shop.running_relay.status()
     assert (status.pending, status.failed, shop.complete_jobs()) == (1, 0, [1])

@@ -1,14 +1,18 @@
 """The transactional outbox in a Django project. The feature's own tests cover what the integrations share."""
 
+import contextlib
 import json
+import shutil
+import sqlite3
+from pathlib import Path
 
 import django
 import pytest
 
 from echomq import EchoMQ
-from tests.integration.django.harness import Project, run_outbox_cases
+from tests.integration.django.harness import Project, run_outbox_cases, wait_until
 from tests.support.postgres import Postgres
-from tests.support.servers import RealServer
+from tests.support.servers import RealServer, valkey_server
 
 pytestmark = pytest.mark.slow
 
@@ -24,7 +28,13 @@ with transaction.atomic():
     Note.objects.create(text="order")
     print(write.enqueue("a").job_id)
 """
+SQLITE = {"ENGINE": "django.db.backends.sqlite3", "OPTIONS": {"timeout": 60, "transaction_mode": "IMMEDIATE"}}
 POSTGRESQL = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres"}
+
+
+def count_rows(path: Path) -> int:
+    with contextlib.closing(sqlite3.connect(path, timeout=60)) as connection:
+        return int(connection.execute("SELECT COUNT(*) FROM echomq_outbox").fetchone()[0])
 
 
 def test_transactions_on_sqlite(project: Project) -> None:
@@ -71,3 +81,115 @@ def test_worker_runs_jobs_and_reports_a_table_that_a_router_has_prevented(projec
 
     assert "3 completed" in worker_log
     assert all("echomq_outbox does not exist" in log for log in (producer_log, worker_log))
+
+
+def test_deployments_that_share_a_database_run_their_own_jobs(project: Project, valkey: RealServer) -> None:
+    commit = """
+from django.db import transaction
+from demo.tasks import write
+for number in range(50):
+    with transaction.atomic():
+        write.enqueue("a")
+"""
+    project.configure(DATABASES={"default": SQLITE | {"NAME": "default.sqlite3"}})
+    project.shell(MIGRATE)
+    with valkey_server() as other_server, EchoMQ(other_server.url) as other, EchoMQ(valkey.url) as own:
+        review_app = Project(project.path, other_server.url)
+        review_app.environ["OVERRIDES"] = project.environ["OVERRIDES"]
+        with review_app.worker("--single-process"):
+            project.shell(commit)
+            valkey.kill()
+            project.shell(commit)
+            review_app.shell(ENQUEUE)  # Its row is the last, so the review app's relay has seen the others.
+            wait_until(lambda: count_rows(project.path / "default.sqlite3") == 100)
+        valkey.start()
+        project.manage("echomq", "worker", "--burst", "--single-process")
+        review_app.manage("echomq", "worker", "--burst", "--single-process")
+
+        assert [app.inspector().queue_info("default").completed for app in (own, other)] == [100, 1]
+
+
+@pytest.mark.parametrize("flags", [[], ["--single-process"]])
+def test_worker_without_a_url_needs_debug_or_the_embedded_server(project: Project, flags: list[str]) -> None:
+    project.shell(MIGRATE + ENQUEUE)
+    del project.environ["ECHOMQ_URL"]
+    project.configure(DEBUG=False)
+
+    refusal = project.manage("echomq", "worker", "--burst", *flags, code=2)
+    assert all(cure in refusal for cure in ("ECHOMQ_URL", "ECHOMQ_EMBEDDED=1")), refusal
+    project.environ["ECHOMQ_EMBEDDED"] = "1"
+    assert "0 completed" in project.manage("echomq", "worker", "--burst", *flags)
+
+
+def test_unlisted_database_with_the_table_is_relayed_but_its_copy_is_not(project: Project, valkey: RealServer) -> None:
+    names = {alias: f"{alias}.sqlite3" for alias in ("default", "other", "copy", "unmigrated")} | {"gone": "/no/file"}
+    databases = {alias: SQLITE | {"NAME": name} for alias, name in names.items()}
+    project.configure(DATABASES=databases | {"no_driver": {"ENGINE": "django.db.backends.oracle"}})
+    killed_after_commit = """
+import os
+from django.db import transaction
+from demo.tasks import write
+call_command("migrate", database="other", verbosity=0, skip_checks=True)
+with transaction.atomic("other"):
+    transaction.on_commit(lambda: os._exit(0), "other")
+    write.enqueue("a")
+"""
+    project.shell(MIGRATE + killed_after_commit)
+    before = shutil.copy(project.path / "other.sqlite3", project.path / "copy.sqlite3").read_bytes()
+
+    log = project.manage("echomq", "worker", "--burst", "--single-process", "--skip-checks")
+
+    assert ("1 completed" in log, "outbox" in log) == (True, False), log
+    assert count_rows(project.path / "other.sqlite3") == 0
+    assert (project.path / "copy.sqlite3").read_bytes() == before
+
+
+@pytest.mark.postgres
+def test_job_is_cancelled_while_the_database_is_down(project: Project, postgres: Postgres) -> None:
+    project.environ |= postgres.environ
+    project.configure(DATABASES={"default": POSTGRESQL})
+    job_id = project.shell(MIGRATE + ENQUEUE)
+    postgres.stop()
+
+    output = project.shell(f"from demo.tasks import write; print(write.handle({job_id!r}).cancel())")
+
+    assert output.startswith("Cancelled")
+
+
+@pytest.mark.postgres
+def test_row_of_a_tenant_goes_to_the_table_that_workers_read(
+    project: Project, postgres: Postgres, valkey: RealServer
+) -> None:
+    (tenants := project.path / "tenants").mkdir()
+    (tenants / "__init__.py").touch()
+    (tenants / "models.py").write_text(
+        "from django_tenants.models import DomainMixin, TenantMixin\n"
+        "class Tenant(TenantMixin): ...\n"
+        "class Domain(DomainMixin): ...\n"
+    )
+    shared = ["django_tenants", "tenants", "demo", "echomq.contrib.django", "django.contrib.contenttypes"]
+    project.environ |= postgres.environ
+    project.configure(
+        DATABASES={"default": POSTGRESQL | {"ENGINE": "django_tenants.postgresql_backend"}},
+        DATABASE_ROUTERS=["django_tenants.routers.TenantSyncRouter"],
+        INSTALLED_APPS=shared + ["django_tasks"] * (django.VERSION < (6,)),
+        SHARED_APPS=shared,
+        TENANT_APPS=["echomq.contrib.django"],
+        TENANT_MODEL="tenants.Tenant",
+        TENANT_DOMAIN_MODEL="tenants.Domain",
+    )
+    as_tenant = """
+from django.db import connection
+from tenants.models import Tenant
+call_command("makemigrations", "demo", "tenants", verbosity=0)
+call_command("migrate_schemas", verbosity=0)
+(tenant := Tenant(schema_name="acme")).save(verbosity=0)
+connection.set_tenant(tenant)
+"""
+    valkey.kill()
+    project.shell("from django.core.management import call_command" + as_tenant + ENQUEUE)
+    counts = "SELECT (SELECT COUNT(*) FROM acme.echomq_outbox), (SELECT COUNT(*) FROM public.echomq_outbox)"
+    assert postgres.query(counts) == [(0, 1)]
+    valkey.start()
+
+    assert "1 completed" in project.manage("echomq", "worker", "--burst", "--single-process")

@@ -1,6 +1,7 @@
 """Each database that the outbox supports. `make test` only uses SQLite, and `make test-databases` the others."""
 
 import contextlib
+import tempfile
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from echomq.app import state_of
 from echomq.contrib.sqlalchemy import install
 from echomq.features.transactions import producer
-from tests.integration.features.transactions.shop import OpenShop, Shop, create_engine
+from tests.integration.features.transactions.shop import Alias, OpenShop, Shop, create_engine
 from tests.support.mariadb import mariadb_server
 from tests.support.postgres import postgres_cluster
 from tests.support.servers import RealServer
@@ -72,6 +73,12 @@ def open_shop(server: RealServer, database: sa.URL) -> Iterator[OpenShop]:
 @pytest.fixture
 def shop(open_shop: OpenShop) -> Shop:
     return open_shop()
+
+
+@pytest.fixture
+def alias(server: RealServer) -> Iterator[Alias]:
+    with tempfile.TemporaryDirectory(prefix="emq-") as directory:  # The path of a socket has to be short.
+        yield Alias(Path(directory, "alias"), server.unix_path)
 
 
 @pytest.fixture(autouse=True)

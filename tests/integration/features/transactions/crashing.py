@@ -146,7 +146,7 @@ def run_relay(app: EchoMQ, is_produced: Any) -> None:
         with contextlib.suppress(EchoMQError):  # The server is being restarted.
             if own.step():
                 continue
-        if was_produced and not own._database.run(lambda execute, _: execute("SELECT id FROM echomq_outbox", [])):
+        if was_produced and not own._database.run(lambda table: table._execute("SELECT id FROM echomq_outbox", [])):
             return
         time.sleep(0.25)
 

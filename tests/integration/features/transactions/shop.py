@@ -2,6 +2,8 @@
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -9,13 +11,15 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Middleware
+from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Limit, Middleware, Task
 from echomq.app import state_of
 from echomq.contrib.sqlalchemy import install, outbox_table
 from echomq.features.transactions.producer import OutboxProducer
 from echomq.protocol import Claimed
 from echomq.serialization.envelope import decode_envelope
 from echomq.serialization.values import decode_stored_arguments
+from tests.support.cli import cli
+from tests.support.servers import RealServer
 
 
 class Base(DeclarativeBase):
@@ -68,6 +72,10 @@ class Shop:
 
         self.ship = ship
 
+    def add_ordered_task(self) -> Task[..., int]:
+        """Add a task whose jobs run in order for each `note`."""
+        return self.app.task(name="ordered", limit=Limit(ordered=True, key="note"))(self.ship.definition.function)
+
     @contextlib.contextmanager
     def transaction(self) -> Iterator[Session]:
         with Session(self.engine) as session, session.begin():
@@ -104,8 +112,27 @@ class Shop:
         return orders
 
 
+class Alias:
+    """A second address of a server. New connections to it fail unless it is enabled."""
+
+    def __init__(self, path: Path, target: str) -> None:
+        self.url = f"unix://{path}"
+        self.enable = partial(path.symlink_to, target)
+        self.disable = path.unlink
+
+
+def findings(server: RealServer) -> set[tuple[str, ...]]:
+    """Return the level and the names of the facts of each finding of the doctor about the outbox."""
+    checks = cli(f"doctor --json --url {server.url}", code=None).data["checks"]
+    return {(check["level"], *check["facts"]) for check in checks if check["check"] == "outbox"}
+
+
+def only_on(*names: str) -> pytest.MarkDecorator:
+    """Run a test on these databases."""
+    marks = {"postgresql": [pytest.mark.postgres], "mariadb": [pytest.mark.mariadb], "sqlite": []}
+    return pytest.mark.parametrize("database", [pytest.param(name, marks=marks[name]) for name in names], indirect=True)
+
+
 OpenShop = Callable[..., Shop]
-sqlite_only = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
-with_async_driver = pytest.mark.parametrize(
-    "database", ["sqlite", pytest.param("postgresql", marks=pytest.mark.postgres)], indirect=True
-)
+sqlite_only = only_on("sqlite")
+with_async_driver = only_on("sqlite", "postgresql")

@@ -14,13 +14,13 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from echomq import JobHandle, Limit
 from echomq.app import state_of
 from echomq.errors import InvalidNameError
-from echomq.features.transactions import database as guard
+from echomq.features.transactions import access
 from echomq.features.transactions.producer import OutboxProducer
 from echomq.protocol import Deferred
 from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.steps.records import SignalSent
 from echomq.serialization.values import decode_stored_value
-from tests.integration.features.transactions.shop import OpenShop, Shop, sqlite_only, with_async_driver
+from tests.integration.features.transactions.shop import Alias, OpenShop, Shop, sqlite_only, with_async_driver
 
 Request = tuple[Callable[[], object], Callable[[], object]]
 """Makes a change, and returns whether it has taken effect."""
@@ -81,8 +81,13 @@ def test_change_follows_its_transaction(open_shop: OpenShop, change: str, has_ou
 
 @pytest.mark.slow
 @with_async_driver
-def test_signal_that_is_committed_while_the_server_is_down_arrives_later(shop: Shop, open_shop: OpenShop) -> None:
-    job, cut_off = shop.ship.enqueue(1), open_shop("valkey://localhost:1")
+def test_signal_that_is_committed_while_the_server_is_down_arrives_later(
+    shop: Shop, open_shop: OpenShop, alias: Alias
+) -> None:
+    alias.enable()
+    job = shop.ship.handle(open_shop(alias.url).ship.enqueue(1).job_id)
+    alias.disable()
+    cut_off = open_shop(alias.url)
     with mock.patch("echomq.features.transactions.producer.MAX_WAIT_S", 0.05), cut_off.transaction():
         cut_off.ship.handle(job.job_id).signal("approved", 1)
     assert cut_off.ship.handle(job.job_id).signal("approved", 2) == Deferred()
@@ -166,7 +171,7 @@ def test_relay_replaces_a_connection_that_has_gone_silent(shop: Shop) -> None:
             backend = psutil.Process(session.scalar(sa.text(f"SELECT pid FROM pg_stat_activity WHERE {others}")))
         backend.suspend()
         try:
-            with mock.patch.object(guard, "TIMEOUT_S", 1), pytest.raises(TimeoutError):
+            with mock.patch.object(access, "TIMEOUT_S", 1), pytest.raises(TimeoutError):
                 relay.step()
             relay.step()
             assert shop.complete_jobs() == [1]

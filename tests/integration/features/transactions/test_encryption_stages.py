@@ -41,13 +41,22 @@ def test_jobs_do_not_overtake_rows_of_another_stage(
     assert ran == [0, 1, 2, 3]
 
 
-def test_chains_under_both_names_are_merged(open_shop: OpenShop) -> None:
-    """Transactions that do not see each other can start them. Here, two processes that only know one name do."""
-    for number, stage in enumerate(["off", "on", "writing"]):
-        shop, apply = open_stage(open_shop, stage, [])
+def test_row_follows_the_rows_under_both_names(open_shop: OpenShop, server: RealServer) -> None:
+    """Here, two processes that each know only one name have stored the earlier rows."""
+    ran: list[int] = []
+    for number, stage in enumerate(["off", "on"]):
+        shop, apply = open_stage(open_shop, stage, ran)
         with shop.crashing_transaction():
             apply.enqueue("acme", number)
-        assert len({row.order_key for row in shop.rows()}) == (2 if stage == "on" else 1)
+    shop, apply = open_stage(open_shop, "writing", ran)
+    with shop.transaction():
+        apply.enqueue("acme", 2)
+
+    shop.relay()
+
+    with server_app(server.url, shop.app) as test:
+        test.drain()
+    assert ran == [0, 1, 2]
 
 
 def test_key_of_a_signal_is_encrypted_in_its_row(open_shop: OpenShop) -> None:

@@ -29,16 +29,16 @@ from echomq.app import state_of
 from echomq.connector.options import ConnectionOptions
 from echomq.engine.session.breaker import CircuitBreaker
 from echomq.engine.session.retries import CapacityWait
-from echomq.engine.session.waits import MAX_DATABASE_CALLS
 from echomq.errors import ConnectionFailedError, DurabilityError, InvalidOptionError, InvalidTaskError, UsageError
 from echomq.features.admin.inspection.queues import sum_scheduled
 from echomq.features.transactions import producer, table
 from echomq.features.transactions import worker as outbox_service
-from echomq.features.transactions.producer import OutboxProducer
 from echomq.features.transactions.relay import _describe_rejection
 from echomq.features.transactions.rows import RowData
 from echomq.features.transactions.sender import RowSender
-from echomq.features.transactions.table import OutboxTable
+from echomq.features.transactions.servers import USE_MARKER
+from echomq.features.transactions.table import OutboxTable, Selection
+from echomq.features.transactions.threads import RequestThread
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol import Cancelled, Gone
 from echomq.protocol.catalog import TRANSITIONS
@@ -49,7 +49,17 @@ from echomq.protocol.outbox.records import NotRelayed
 from echomq.protocol.queries.records import StoredJob
 from echomq.tasks import DiscardedJob
 from echomq.workflows import chain
-from tests.integration.features.transactions.shop import ROWS, Base, OpenShop, Order, Recorder, Shop, sqlite_only
+from tests.integration.features.transactions.shop import (
+    ROWS,
+    Alias,
+    Base,
+    OpenShop,
+    Order,
+    Recorder,
+    Shop,
+    findings,
+    sqlite_only,
+)
 from tests.support.cli import cli
 from tests.support.connection import RawConnection
 from tests.support.handles import shard_of
@@ -66,11 +76,6 @@ def marker_expiries(server: RealServer) -> list[Any]:
         names = [key.partition(b"}:") for key in keys]
         scores: list[Any] = [connection.execute("ZSCORE", base + b"}:expiries", name) for base, _, name in names]
         return [float(score or -1) for score in scores]
-
-
-def findings(server: RealServer) -> set[tuple[str, ...]]:
-    checks = cli(f"doctor --json --url {server.url}", code=None).data["checks"]
-    return {(check["level"], *check["facts"]) for check in checks if check["check"] == "outbox"}
 
 
 def test_relay_sends_what_the_producer_has_not(shop: Shop, server: RealServer) -> None:
@@ -152,7 +157,7 @@ def test_claimed_rows_are_hidden_from_other_relays(shop: Shop) -> None:
     [relay] = state_of(shop.app).backend.create_relays()
 
     with contextlib.closing(relay):
-        batches = [relay._run(lambda rows: rows.claim(2, 600_000)) for _ in range(3)]
+        batches = [relay._read_own(lambda rows: rows.claim(2, 600_000)) for _ in range(3)]
 
     assert [len(batch) for batch in batches] == [2, 1, 0]
 
@@ -336,8 +341,8 @@ def test_doctor_reports_that_nothing_relays(shop: Shop, server: RealServer) -> N
 
     assert findings(server) == {("problem", "used_ago")}
     for days, expected in ((1, {("note", "used_ago")}), (30, set())):
-        key = shared_key("markers", None, producer.USE_MARKER).decode()
-        server.execute("ZADD", key, str(SYSTEM_CLOCK.unix_ms() - days * 86_400_000), producer.USE_MARKER)
+        key = shared_key("markers", None, USE_MARKER).decode()
+        server.execute("ZADD", key, str(SYSTEM_CLOCK.unix_ms() - days * 86_400_000), USE_MARKER)
         assert findings(server) == expected
 
 
@@ -457,7 +462,8 @@ def test_ids_and_namespaces_that_differ_in_case_are_told_apart(open_shop: OpenSh
     shop.update_rows(failures=1)
 
     with contextlib.closing(state_of(shop.app).backend.create_relays()[0]) as relay:
-        assert (relay.count_failed([job.job_id]), relay.count_failed([each.job_id for each in jobs])) == (1, 124)
+        selections = Selection([job.job_id]), Selection([each.job_id for each in jobs])
+        assert [len(relay.select(each)) for each in selections] == [1, 124]
     other.relay()
     assert len(shop.rows()) == 124
     assert job.cancel() == Cancelled(job.job_id)
@@ -527,10 +533,10 @@ def test_requests_succeed_while_the_server_is_down(
 
 
 async def test_jobs_outside_a_transaction_are_stored_while_the_server_is_down(
-    open_shop: OpenShop, monkeypatch: pytest.MonkeyPatch
+    open_shop: OpenShop, alias: Alias, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(producer, "MAX_WAIT_S", 0.01)
-    down = open_shop("valkey://localhost:1", enqueue_retry_timeout=0, connection=ConnectionOptions(reply_timeout=0.05))
+    down = open_shop(alias.url, enqueue_retry_timeout=0, connection=ConnectionOptions(reply_timeout=0.05))
     await asyncio.to_thread(down.ship.enqueue, 1)
     await down.ship.aenqueue(2)
     await chain(down.ship.node(3)).aenqueue()
@@ -538,7 +544,8 @@ async def test_jobs_outside_a_transaction_are_stored_while_the_server_is_down(
         await down.ship.options(on_commit=False).aenqueue(4)
     await down.app.aclose()
 
-    await asyncio.to_thread((worker := open_shop()).relay)
+    alias.enable()
+    await asyncio.to_thread((worker := open_shop(alias.url)).relay)
 
     assert (sorted(await asyncio.to_thread(worker.complete_jobs)), worker.rows()) == ([1, 2, 3], [])
 
@@ -549,11 +556,11 @@ def test_concurrent_jobs_outside_a_transaction_share_the_check_of_the_server(
 ) -> None:
     """Checks that queue up behind each other would take over a second, and so look like an outage."""
     shop.ship.enqueue(0)
-    call = mock.create_autospec(producer._RequestThread.call, side_effect=producer._RequestThread.call)
+    call = mock.create_autospec(RequestThread.call, side_effect=RequestThread.call)
     check = Mock(side_effect=lambda: wait_until(lambda: len(call.call_args_list) == 20))
 
     with monkeypatch.context() as patch, ThreadPoolExecutor(20) as pool:
-        patch.setattr(producer._RequestThread, "call", call)
+        patch.setattr(RequestThread, "call", call)
         patch.setattr(CircuitBreaker, "check", check)
         [*pool.map(shop.ship.enqueue, range(1, 21))]
 
@@ -561,28 +568,19 @@ def test_concurrent_jobs_outside_a_transaction_share_the_check_of_the_server(
 
 
 @sqlite_only
-async def test_burst_of_async_jobs_in_an_outage_opens_few_database_connections(
+async def test_burst_of_async_jobs_in_an_outage_opens_one_database_connection(
     open_shop: OpenShop, server: RealServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(producer, "MAX_WAIT_S", 0.01)
-    run_alone, callers, counts = OutboxProducer._run_alone, set[int](), list[int]()
-
-    def count_callers(*arguments: Any) -> Any:
-        callers.add(threading.get_ident())
-        counts.append(len(callers))
-        try:
-            return run_alone(*arguments)
-        finally:
-            callers.remove(threading.get_ident())
-
-    monkeypatch.setattr(OutboxProducer, "_run_alone", count_callers)
+    connections: list[object] = []
     with fault_proxy(server.unix_path) as proxy:
         proxy.black_hole()
         down = open_shop(proxy.url, enqueue_retry_timeout=0, connection=ConnectionOptions(reply_timeout=0.05))
+        sa.event.listen(down.engine.pool, "connect", lambda connection, _: connections.append(connection))
         await asyncio.gather(*map(down.ship.aenqueue, range(40)))
     await down.app.aclose()
 
-    assert (len(down.rows()), max(counts) <= MAX_DATABASE_CALLS) == (40, True)
+    assert (len(connections), len(down.rows())) == (1, 40)
 
 
 @sqlite_only
@@ -596,7 +594,7 @@ def test_commits_that_wait_for_a_send_share_the_next_one(shop: Shop, monkeypatch
 
     def send_slowly(sender: RowSender, rows: Any, *args: Any, **kwargs: Any) -> Any:
         batches.append(len(rows))
-        wait_until(lambda: len(batches) > 1 or len(outbox._commits) == 2)
+        wait_until(lambda: len(batches) > 1 or len(outbox._batches) == 2)
         return send(sender, rows, *args, **kwargs)
 
     commit(0)  # Leases a node id.

@@ -3,6 +3,7 @@
 Under Django's test runner, jobs bypass the outbox.
 """
 
+import asyncio
 import contextlib
 import io
 import json
@@ -14,6 +15,7 @@ from unittest import mock
 from asgiref.sync import async_to_sync
 from django.core.management import call_command
 from django.db import DatabaseError, IntegrityError, connection, connections, transaction
+from django.db.backends.signals import connection_created
 from django.db.migrations.recorder import MigrationRecorder
 
 from demo import standard, tasks
@@ -34,6 +36,10 @@ def ordered(number: int) -> None: ...
 
 @app.task(unique=Unique())
 def refresh() -> None: ...
+
+
+@app.task(unique=Unique(debounce=3600))
+def debounced(number: int) -> None: ...
 
 
 class Hook(Middleware):
@@ -65,6 +71,23 @@ def read_only_transaction():
     finally:
         if connection.vendor == "sqlite":
             execute("PRAGMA query_only = OFF")
+
+
+@contextlib.contextmanager
+def counting_connections():
+    """Yield the aliases of the connections that are opened in the block. It starts without any of the outbox's."""
+    opened = []
+
+    def record(connection, **_):
+        opened.append(connection.alias)
+
+    app.close()
+    app.open()
+    connection_created.connect(record)
+    try:
+        yield opened
+    finally:
+        connection_created.disconnect(record)
 
 
 def is_on_server(job):
@@ -117,6 +140,33 @@ class CommitTest(unittest.TestCase):
             assert not is_on_server(job)
 
         assert is_on_server(job)
+
+    def test_job_is_sent_although_an_earlier_callback_raises(self):
+        for alias in ("default", "other", "legacy"):
+            with self.assertRaises(ZeroDivisionError), transaction.atomic(alias):
+                transaction.on_commit(lambda: 1 / 0, alias)
+                job = tasks.write.enqueue("a")
+
+            assert is_on_server(job)
+
+    def test_manual_savepoints_discard_their_jobs(self):
+        with transaction.atomic():
+            first = transaction.savepoint()
+            jobs = [tasks.write.enqueue("dropped")]
+            transaction.savepoint_rollback(first)
+            jobs.append(tasks.write.enqueue("kept"))
+            outer = transaction.savepoint()
+            jobs.append(tasks.write.enqueue("dropped"))
+            transaction.savepoint_commit(transaction.savepoint())
+            with transaction.atomic():
+                jobs.append(tasks.write.enqueue("dropped"))
+            transaction.savepoint_rollback(outer)
+            for ending in ("RELEASE SAVEPOINT mine", "rollback to mine"):
+                execute("SAVEPOINT Mine")
+                jobs.append(tasks.write.enqueue(ending))
+                execute(ending)
+
+        assert [job.status().state != "absent" for job in jobs] == [False, True, False, False, True, False]
 
     def test_job_shares_the_fate_of_its_order_after_a_caught_error(self):
         """Without a savepoint, PostgreSQL turns the commit into a rollback. The others only undo the statement."""
@@ -219,14 +269,6 @@ class OutboxTest(unittest.TestCase):
         relay()
         assert stored() == {"default": [], "other": []}
 
-    def test_job_survives_a_callback_that_raises(self):
-        with self.assertRaises(ZeroDivisionError), transaction.atomic():
-            transaction.on_commit(lambda: 1 / 0)
-            job = tasks.write.enqueue("a")
-
-        relay()
-        assert app.jobs("default").get_job(job.job_id).state == "pending"
-
     def test_row_that_was_not_sent_can_be_read_and_cancelled(self):
         with mock.patch.object(producer.OutboxProducer, "_send"), transaction.atomic():
             result, job = standard.add.enqueue(1, 2), tasks.write.enqueue("a")
@@ -258,10 +300,25 @@ class OutboxTest(unittest.TestCase):
             relay()
             assert all(map(is_on_server, jobs))
 
-    def test_ordered_job_outside_a_transaction_opens_no_connection(self):
+    def test_ordered_jobs_open_no_connection(self):
         connections["other"].ensure_connection()
-        with mock.patch.object(producer, "GuardedDatabase", side_effect=AssertionError):
-            assert is_on_server(ordered.enqueue(1))
+        with counting_connections() as opened:
+            with transaction.atomic():
+                Note.objects.create(text="order")
+                first = ordered.enqueue(1)
+            second = ordered.options(queue="elsewhere").enqueue(2)
+
+        assert (is_on_server(first), is_on_server(second), opened) == (True, True, [])
+
+    def test_async_debounced_jobs_share_one_connection_for_each_database(self):
+        async def enqueue():
+            for number in range(50):
+                await debounced.aenqueue(number)
+
+        with counting_connections() as opened:
+            asyncio.run(enqueue())
+
+        assert sorted(opened) == ["default", "other"]
 
     @unittest.skipUnless(connection.vendor == "sqlite", "needs SQLite")
     def test_transaction_that_has_only_read_commits_while_another_writes(self):
@@ -322,7 +379,8 @@ class OutboxTest(unittest.TestCase):
     def test_wal_mode_only_stores_rows_with_immediate_transactions(self):
         execute("PRAGMA journal_mode = WAL")
         self.addCleanup(execute, "PRAGMA journal_mode = DELETE")
-        with self.assertLogs("echomq.outbox") as logs, transaction.atomic():
+        with self.assertLogs("echomq.outbox") as logs, self.assertRaises(ZeroDivisionError), transaction.atomic():
+            transaction.on_commit(lambda: 1 / 0)
             direct = tasks.write.enqueue("a")
         with mock.patch.dict(connection.settings_dict["OPTIONS"], transaction_mode="IMMEDIATE"), transaction.atomic():
             job = tasks.write.enqueue("a")
@@ -362,17 +420,37 @@ class OutboxTest(unittest.TestCase):
 
         assert stored() == {"default": [job.job_id for job in jobs], "other": []}
 
-    def test_failure_to_store_rolls_back(self):
-        for error in (DatabaseError, ValueError):
-            with (
-                mock.patch.object(producer.OutboxTable, "insert", side_effect=error),
-                self.assertRaises(error),
-                transaction.atomic(),
-            ):
-                Note.objects.create(text="lost")
-                tasks.write.enqueue("a")
+    def test_job_is_sent_if_the_table_rejects_its_row(self):
+        def insert_twice(table, rows):
+            insert(table, rows)
+            execute("INSERT INTO echomq_outbox SELECT * FROM echomq_outbox")
 
-            assert not Note.objects.filter(text="lost").exists()
+        insert = producer.OutboxTable.insert
+        with (
+            mock.patch.object(producer.OutboxTable, "insert", insert_twice),
+            self.assertLogs("echomq.outbox") as logs,
+            transaction.atomic(),
+        ):
+            note = Note.objects.create(text="order")
+            job = tasks.write.enqueue("a")
+
+        assert (Note.objects.filter(pk=note.pk).exists(), is_on_server(job), stored()["default"]) == (True, True, [])
+        assert "IntegrityError" in logs.output[0]
+
+    def test_failure_that_ends_the_transaction_or_comes_from_a_hook_is_raised(self):
+        def end_transaction(*_):
+            execute("ROLLBACK")
+            raise DatabaseError
+
+        for owner, name, effect, error in (
+            (producer.OutboxTable, "insert", end_transaction, DatabaseError),
+            (Hook, "run", ValueError, ValueError),
+        ):
+            with mock.patch.object(owner, name, side_effect=effect), self.assertRaises(error), transaction.atomic():
+                Note.objects.create(text="lost")
+                job = tasks.write.enqueue("a")
+
+            assert (Note.objects.filter(text="lost").exists(), is_on_server(job)) == (False, False)
             assert connections["default"].get_autocommit()
 
 
