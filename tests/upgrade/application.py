@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from types import CodeType
 from typing import Any
 
 import sqlalchemy as sa
@@ -27,6 +28,12 @@ _TIMEOUT_S = 60
 _KEYS = ["11" * 32, "hash:" + "22" * 32]
 _STARTED = {"retrying", "dead", "slept", "asked", "asked in outbox", "parent", "row 1", "page 1", "event 1", "call 1"}
 _STARTED |= {"waiting order", "rejected order", "refused 1"}
+
+
+def _without_path(code: CodeType) -> CodeType:
+    """Tracebacks are stored, and a snapshot should not have the path of a checkout. An undo is a nested function."""
+    constants = tuple(_without_path(each) if isinstance(each, CodeType) else each for each in code.co_consts)
+    return code.replace(co_filename="<application>", co_consts=constants)
 
 
 class Application:
@@ -63,8 +70,7 @@ class Application:
 
     def _task(self, **options: Any) -> Callable[[Callable[..., Any]], None]:
         def register(function: Callable[..., Any]) -> None:
-            # Tracebacks are stored, and a snapshot should not have the path of a checkout.
-            function.__code__ = function.__code__.replace(co_filename="<application>")
+            function.__code__ = _without_path(function.__code__)
             self.tasks[function.__name__] = self.app.task(name=function.__name__, **options)(function)
 
         return register
