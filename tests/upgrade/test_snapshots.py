@@ -1,6 +1,7 @@
 """What each data version has stored still runs to its end."""
 
 import asyncio
+import hashlib
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,14 @@ import pytest
 from tests.upgrade import snapshot
 
 pytestmark = pytest.mark.smoke
+
+# The SHA-256 of each snapshot whose data version has been released. Users have such data, so these never change.
+RELEASED = {
+    "1-encrypted": "5e7b66f0a5108b6b117f96c0c9a4071af66f6e07611e6d9cf98af0afe358120f",
+    "1-plain": "20d62788c2463a148033d5219368a32a97f60b7164d9ca873a6a7864a60e5010",
+    "2-encrypted": "46a90dcbb76ab8403d5cab2f6b9430db967575bdb0b38296555e7ee1fe1395ae",
+    "2-plain": "e1c22076619b6f134eb530791d129207f3b634c6c984df68c9e1c8416c1a1dab",
+}
 
 
 @pytest.mark.parametrize("path", sorted(snapshot.DIRECTORY.glob("*.txt")), ids=lambda path: path.stem)
@@ -37,6 +46,11 @@ def test_unfinished_work_runs_to_its_end(path: Path, tmp_path: Path) -> None:
 def test_new_keys_and_fields_need_a_new_data_version(path: Path, tmp_path: Path) -> None:
     """If this fails, see "Change what is stored" in docs/architecture.md."""
     assert snapshot.stored_names(snapshot.record(path, tmp_path)) == snapshot.stored_names(snapshot.read(path))
+
+
+@pytest.mark.parametrize("name", RELEASED)
+def test_snapshot_of_a_release_is_unchanged(name: str) -> None:
+    assert hashlib.sha256((snapshot.DIRECTORY / f"{name}.txt").read_bytes()).hexdigest() == RELEASED[name]
 
 
 def test_snapshot_of_a_data_version_is_not_replaced() -> None:
