@@ -1,29 +1,14 @@
-"""The pytest plugin with which the last release's own tests run. `tests.docs` is the release's package here."""
+"""The pytest plugin with which the last release's own tests run. `tools` is the release's package here."""
 
-from collections.abc import Generator, Iterator
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import Generator
 
 import pytest
 
-from echomq import EchoMQ
-from tests.docs import pages
-from tests.support.subprocesses import wait_until
 from tests.upgrade.last_release.steps import STEPS, Step
+from tools import site_pages
 
-_running_worker = pages.running_worker
-
-
-@contextmanager
-def _started_worker(command: str, directory: Path, home: Path) -> Iterator[None]:
-    """Wait for the worker, as a reader does who starts it in one terminal and goes on in another."""
-    with _running_worker(command, directory, home):
-        with EchoMQ(embedded=True, home=home) as app:
-            wait_until(app.inspector().workers)
-        yield
-
-
-pages.running_worker = _started_worker
+# Read the generated pages as the release wrote them. Rendering them here would describe the current code.
+site_pages.read_page = lambda path: (site_pages.DOCS / path).read_text("utf-8")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

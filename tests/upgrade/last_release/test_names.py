@@ -7,7 +7,7 @@ from pathlib import Path
 
 import echomq
 from tests.support.files import find_files
-from tests.upgrade.last_release.release import SOURCE
+from tests.upgrade.last_release.release import LAST
 from tests.upgrade.last_release.steps import STEPS, read_changelog
 from tools import cli_reference, public_api
 
@@ -17,7 +17,7 @@ INTENDED = {name for step in STEPS for name in step.names}
 def python_names(listing: str) -> Iterator[str]:
     """Yield what a program can rely on in a `public.txt`: imports, bases, members, parameters and their defaults."""
     module = owner = ""
-    for line in listing.replace("  # provisional", "").splitlines()[1:]:
+    for line in listing.splitlines()[1:]:
         if line.startswith("["):
             module = line.strip("[]")
         elif line:
@@ -64,19 +64,17 @@ def words_in(package: Path) -> set[str]:
 
 def quoted_words() -> set[str]:
     """Return the words in the manual's inline code, such as settings, URL parameters, transport options and metrics."""
-    pages = (path.read_text("utf-8") for path in find_files(SOURCE, "docs/how-to/*.md", "docs/reference/*.md"))
-    words = {word for page in pages for code in re.findall(r"`[^`\n]+`", page) for word in re.findall(r"\w+", code)}
-    # That release's source only has these words in comments and advice. The signal's name in code is `SIGUSR2`.
-    # `SECONDS` is a placeholder in its help, for flags that now take any duration.
-    return words - {"SECONDS", "USR2", "WatchedFileHandler", "logrotate"}
+    paths = find_files(LAST.source, "docs/*.md", "docs/reference/*.md")
+    pages = (path.read_text("utf-8") for path in paths if path.name != "architecture.md")  # It describes internals.
+    return {word for page in pages for code in re.findall(r"`[^`\n]+`", page) for word in re.findall(r"\w+", code)}
 
 
 def test_only_the_steps_remove_or_change_a_name() -> None:
     old = {
-        *python_names((SOURCE / "docs/reference/api/public.txt").read_text("utf-8")),
-        *command_names((SOURCE / "docs/reference/cli.md").read_text("utf-8")),
-        *(quoted_words() & words_in(SOURCE / "src/echomq")),
-    } - {"FakeJob.tick"}  # It had no docstring, so the API reference did not show it.
+        *python_names((LAST.source / "docs/reference/api/public.txt").read_text("utf-8")),
+        *command_names((LAST.source / "docs/reference/cli.md").read_text("utf-8")),
+        *(quoted_words() & words_in(LAST.source / "src/echomq")),
+    }
     new = {
         *python_names(public_api.render_list()),
         *command_names(cli_reference.render()),
@@ -87,5 +85,5 @@ def test_only_the_steps_remove_or_change_a_name() -> None:
     assert old - new == INTENDED
 
 
-def test_changelog_has_every_step() -> None:
-    assert {step.title for step in STEPS} <= set(read_changelog())
+def test_changelog_has_the_same_steps() -> None:
+    assert {step.title for step in STEPS} == set(read_changelog())

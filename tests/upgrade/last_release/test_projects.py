@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.upgrade.last_release.release import NEW, SOURCE, run, running
+from tests.upgrade.last_release.release import LAST, NEW, run, running
 
 pytestmark = pytest.mark.slow
 
 
 def test_word_count(tmp_path: Path) -> None:
-    project, home = shutil.copytree(SOURCE / "examples/word_count", tmp_path / "project"), str(tmp_path / "home")
+    project, home = shutil.copytree(LAST.source / "examples/word_count", tmp_path / "project"), str(tmp_path / "home")
     for number in range(3):
         (tmp_path / f"{number}.txt").write_text("To be,\nor not to be. To", "utf-8")
 
@@ -22,6 +22,6 @@ def test_word_count(tmp_path: Path) -> None:
 
 
 def test_django_shop_passes_its_tests(tmp_path: Path) -> None:
-    shop = shutil.copytree(SOURCE / "examples/django_shop", tmp_path / "shop")
+    shop = shutil.copytree(LAST.source / "examples/django_shop", tmp_path / "shop")
 
     assert "Found 1 test" in run(NEW, "manage.py", "test", cwd=shop, ECHOMQ_HOME=str(tmp_path / "home"))

@@ -1,10 +1,11 @@
-"""The last release leaves work unfinished, and the current code finishes it. Both run the release's programs."""
+"""Each release leaves work for the current code to finish, and the other way round. Both run the release's programs."""
 
 import contextlib
 import re
 import shutil
 import sqlite3
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,12 +15,12 @@ import pytest
 
 from tests.support.servers import valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
-from tests.upgrade.last_release.release import NEW, OLD, SOURCE, environment, run, running
-from tests.upgrade.last_release.steps import broken_until, quote
+from tests.upgrade.last_release.release import FIRST, LAST, NEW, RELEASES, Release, environment, run, running
 
 pytestmark = pytest.mark.slow
 
-APPLICATION = SOURCE / "tests/upgrade/application.py"
+each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
+
 CREATE_TABLE = """
 import pathlib, sys, application
 created = application.Application(pathlib.Path(sys.argv[1]), "unix:///unused", is_encrypted=False)
@@ -40,78 +41,118 @@ with application.Session(cut_off.engine) as session, session.begin():
 
 
 @contextlib.contextmanager
-def background_worker(python: Path, *arguments: str) -> Iterator[None]:
+def background_worker(python: Path, application: Path, *arguments: str) -> Iterator[None]:
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([python, APPLICATION, "work", *arguments], env=environment(python), **pipes) as worker:
+    with subprocess.Popen([python, application, "work", *arguments], env=environment(python), **pipes) as worker:
         assert worker.stdout is not None
         assert worker.stdout.readline(), "a worker did not start"
         yield
         assert worker.poll() is None, "a worker has crashed"
 
 
+def count_rows(path: Path, table: str) -> int:
+    with contextlib.closing(sqlite3.connect(path, timeout=WAIT_TIMEOUT_S)) as database:
+        return int(database.execute(f"SELECT count(*) FROM {table}").fetchone()[0])
+
+
 @pytest.mark.parametrize("is_together", [False, True], ids=["in turn", "together"])
-@pytest.mark.parametrize(("first", "second"), [(OLD, NEW), (NEW, OLD)], ids=["forward", "back"])
-def test_server_and_sqlalchemy_outbox(first: Path, second: Path, is_together: bool, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_rollback", [False, True], ids=["forward", "back"])
+@each_release
+def test_server_and_sqlalchemy_outbox(release: Release, is_rollback: bool, is_together: bool, tmp_path: Path) -> None:
     """If the workers of both releases run together, the data is encrypted too."""
-    encryption = "encrypted" if is_together else "plain"
-    run(OLD, "-c", CREATE_TABLE, tmp_path, cwd=APPLICATION.parent)
+    first, second = (NEW, release.python) if is_rollback else (release.python, NEW)
+    application, encryption = release.source / "tests/upgrade/application.py", "encrypted" if is_together else "plain"
+    run(release.python, "-c", CREATE_TABLE, tmp_path, cwd=application.parent)
     with valkey_server() as server, contextlib.ExitStack() as workers:
         arguments = server.url, str(tmp_path), encryption
         for python in (first, second) if is_together else ():
-            workers.enter_context(background_worker(python, *arguments))
-        run(first, APPLICATION, "start", *arguments)
-        run(first, "-c", ENQUEUE_DURING_OUTAGE, tmp_path, encryption, cwd=APPLICATION.parent)
+            workers.enter_context(background_worker(python, application, *arguments))
+        run(first, application, "start", *arguments)
+        run(first, "-c", ENQUEUE_DURING_OUTAGE, tmp_path, encryption, cwd=application.parent)
+        if not is_together:  # No relay is running, so only `second` can send the job and the workflow.
+            assert count_rows(tmp_path / "outbox.db", "echomq_outbox") >= 2
 
-        run(second, APPLICATION, "finish", *arguments)
+        run(second, application, "finish", *arguments)
 
     assert (tmp_path / "notes.txt").read_text("utf-8").splitlines().count("unsent") == 1
 
 
-def count_rows(shop: Path, table: str) -> int:
-    with contextlib.closing(sqlite3.connect(shop / "db.sqlite3", timeout=WAIT_TIMEOUT_S)) as database:
-        return int(database.execute(f"SELECT count(*) FROM {table}").fetchone()[0])
+class Shop:
+    """A copy of a release's `examples/django_shop`, in which each order gets a receipt from a job."""
+
+    def __init__(self, release: Release, directory: Path) -> None:
+        self.directory = shutil.copytree(release.source / "examples/django_shop", directory / "shop")
+        self.down_url = f"unix://{directory}/down"
+
+    def manage(self, python: Path, url: str, command: str) -> None:
+        run(python, "manage.py", *command.split(), cwd=self.directory, ECHOMQ_URL=url)
+
+    def worker(self, python: Path, url: str) -> contextlib.AbstractContextManager[None]:
+        return running(python, "manage.py", "echomq", "worker", cwd=self.directory, ECHOMQ_URL=url)
+
+    def count(self, table: str) -> int:
+        return count_rows(self.directory / "db.sqlite3", table)
+
+    def wait_for_receipts(self, count: int) -> None:
+        wait_until(lambda: (self.count("shop_receipt"), self.count("echomq_outbox")) == (count, 0))
 
 
-@pytest.mark.parametrize("has_outbox", [True, False], ids=["with the outbox app", "without"])
-def test_django_shop_is_upgraded_in_the_documented_order(has_outbox: bool, tmp_path: Path) -> None:
-    shop = shutil.copytree(SOURCE / "examples/django_shop", tmp_path / "shop")
-    if has_outbox:
-        with (shop / "config/settings.py").open("a", encoding="utf-8") as settings:
+@pytest.mark.parametrize(
+    ("release", "has_outbox"),
+    [
+        pytest.param(FIRST, False, id=f"{FIRST.version} without the outbox app"),
+        *(pytest.param(release, True, id=release.version) for release in RELEASES),
+    ],
+)
+def test_django_shop_is_upgraded_in_the_documented_order(release: Release, has_outbox: bool, tmp_path: Path) -> None:
+    shop, old = Shop(release, tmp_path), release.python
+    if has_outbox and release == FIRST:  # Later releases have an outbox by default.
+        with (shop.directory / "config/settings.py").open("a", encoding="utf-8") as settings:
             settings.write('INSTALLED_APPS += ["echomq.contrib.django.outbox"]\n')
-    down = f"unix://{tmp_path}/down"
-
-    def manage(python: Path, url: str, command: str) -> None:
-        run(python, "manage.py", *command.split(), cwd=shop, ECHOMQ_URL=url)
 
     with valkey_server() as server:
-        old_url = down if has_outbox else server.url
-        manage(OLD, server.url, "migrate")
-        manage(OLD, old_url, "place_orders 2")
-        manage(NEW, server.url, "migrate")
-        manage(OLD, old_url, "place_orders 1")
-        assert count_rows(shop, "echomq_outbox") == (3 if has_outbox else 0)
+        old_url = shop.down_url if has_outbox else server.url
+        shop.manage(old, server.url, "migrate")
+        shop.manage(old, old_url, "place_orders 2")
+        shop.manage(NEW, server.url, "migrate")
+        shop.manage(old, old_url, "place_orders 1")
+        assert shop.count("echomq_outbox") == (3 if has_outbox else 0)
 
-        with running(NEW, "manage.py", "echomq", "worker", cwd=shop, ECHOMQ_URL=server.url):
-            manage(OLD, server.url, "place_orders 1")
-            manage(NEW, down, "place_orders 1")
-            wait_until(lambda: (count_rows(shop, "shop_receipt"), count_rows(shop, "echomq_outbox")) == (5, 0))
+        with shop.worker(NEW, server.url):
+            shop.manage(old, server.url, "place_orders 1")
+            shop.manage(NEW, shop.down_url, "place_orders 1")
+            shop.wait_for_receipts(5)
 
 
-def test_embedded_folder(tmp_path: Path) -> None:
-    step, worker = "Open the old embedded folder", ("-m", "echomq", "worker", "tasks:app")
-    [tasks] = re.findall(r"^```python\n(# tasks.py\n.*?)^```", (SOURCE / "README.md").read_text("utf-8"), re.S | re.M)
+def test_last_release_relays_the_django_outbox_after_a_rollback(tmp_path: Path) -> None:
+    shop = Shop(LAST, tmp_path)
+    with valkey_server() as server:
+        shop.manage(NEW, server.url, "migrate")
+        shop.manage(NEW, shop.down_url, "place_orders 2")
+        assert shop.count("echomq_outbox") == 2
+
+        with shop.worker(LAST.python, server.url):
+            shop.wait_for_receipts(2)
+
+
+@each_release
+def test_embedded_folder(release: Release, tmp_path: Path) -> None:
+    readme = (release.source / "README.md").read_text("utf-8")
+    [tasks] = re.findall(r"^```python\n(# tasks.py\n.*?)^```", readme, re.DOTALL | re.MULTILINE)
     (tmp_path / "tasks.py").write_text(tasks, "utf-8")
     user = {"HOME": str(tmp_path), "XDG_STATE_HOME": ""}
-    ids = run(
-        OLD, "-c", "from tasks import add; print(*(add.enqueue(n, n).job_id for n in range(3)))", cwd=tmp_path, **user
-    )
-    read = ("-c", f"from tasks import add; print(*(add.handle(each).result(timeout=60) for each in {ids.split()}))")
+    # The default folder depends on the virtual environment, which stays the same when a user upgrades.
+    enqueue = f"import sys; sys.prefix = {sys.prefix!r}\n"
+    enqueue += "from tasks import add; print(*(add.enqueue(n, n).job_id for n in range(3)))"
+    ids = run(release.python, "-c", enqueue, cwd=tmp_path, ECHOMQ_EMBEDDED="1", **user).split()
 
-    with running(NEW, *worker, cwd=tmp_path, **user), broken_until(step, "ResultNotFoundError"):
-        run(NEW, *read, cwd=tmp_path, **user)
-
-    name, folder = quote(step, "ECHOMQ_HOME=~/.local/state/echomq").replace("~", str(tmp_path)).split("=")
     # Once the old server has stopped, only the folder has the jobs.
-    wait_until(lambda: not any(each.info["cwd"] == folder for each in psutil.process_iter(["cwd"])))
-    with running(NEW, *worker, cwd=tmp_path, **user, **{name: folder}):
-        assert run(NEW, *read, cwd=tmp_path, **user, **{name: folder}) == "0 2 4\n"
+    state = tmp_path / ".local/state/echomq"
+    wait_until(
+        lambda: not any(Path(each.info["cwd"] or "").is_relative_to(state) for each in psutil.process_iter(["cwd"]))
+    )
+    if release == FIRST:  # It had one folder for all environments. The changelog says how to open that folder.
+        user["ECHOMQ_HOME"] = str(state)
+    read = f"from tasks import add; print(*(add.handle(each).result(timeout=60) for each in {ids}))"
+    with running(NEW, "-m", "echomq", "worker", "tasks:app", cwd=tmp_path, **user):
+        assert run(NEW, "-c", read, cwd=tmp_path, **user) == "0 2 4\n"
