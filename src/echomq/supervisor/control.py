@@ -56,7 +56,7 @@ class Assignment(msgspec.Struct, frozen=True):
     index: int
     position: int
     supervisor_pid: int
-    control_version: int = 1
+    control_version: int
 
 
 class HealthRequest(msgspec.Struct, frozen=True, tag=True):
