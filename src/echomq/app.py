@@ -346,7 +346,7 @@ class EchoMQ:
             of the durable steps of a job.
         embedded: Whether to use the embedded server if there is no URL. False makes a missing URL an error. Defaults to
             `ECHOMQ_EMBEDDED` (1 or 0). If neither is set, an enqueue only uses the embedded server while a worker
-            does, or if Django's `DEBUG` is on.
+            does, or if Django's `DEBUG` is on. A Django worker then needs `DEBUG` too.
         home: The state directory of the embedded server. Defaults to `ECHOMQ_HOME`, and then to a directory for the
             virtual environment.
         environ: The mapping to read environment variables from. Defaults to `os.environ`.

@@ -37,7 +37,7 @@ class Step:
             (tree / name).write_text(text.replace(old, new), "utf-8")
 
 
-STEPS: Final[tuple[Step, ...]] = ()
+STEPS: Final[tuple[Step, ...]] = (Step("Give Django workers a URL"),)
 """The steps since the last release."""
 
 

@@ -24,14 +24,16 @@ from echomq.features.transactions.table import Selection
 from echomq.protocol.ids import JobId
 from echomq.supervisor.worker_process.loader import load_app
 
-group = command_group(
-    "outbox", "Inspect the transactional outbox, and retry, adopt or drop the jobs that cannot leave it."
-)
+group = command_group("outbox", "Inspect the transactional outbox, and retry or drop the jobs that cannot leave it.")
 
 _AppOption = Annotated[
     str, typer.Option("--app", envvar="ECHOMQ_APP", metavar="APP", help="The application, as package.module:attribute.")
 ]
 _IdsArgument = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Job ids. Default: all failed jobs.")]
+_ServerOption = Annotated[
+    str | None,
+    typer.Option("--server", metavar="HASH", help="Select all jobs of another server, which `echomq doctor` names."),
+]
 _DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only count the jobs.")]
 
 
@@ -65,41 +67,37 @@ def list_rows(
         notice(f"the outbox has no {'failed ' if failed else ''}jobs")
 
 
-@command(group, examples=["echomq outbox retry --app tasks:app", "echomq outbox retry JOB0NgWefAEJfs --app tasks:app"])
-def retry(ids: _IdsArgument = None, *, app: _AppOption, json: JsonOption = False) -> ExitCode:
-    """Send failed jobs now. Workers try each of them at least once a minute. Exits with code 1 if any fails again."""
-    selection = _select_failed(ids)
-    with _open_relays(app) as relays:
-        _list_selected(relays, selection)  # Raises if ids were given but none of them is a failed job.
-        sent = sum(relay.send(selection) for relay in relays)
-        remaining = sum(len(relay.select(selection)) for relay in relays)
-    print_record({"sent": sent, "failed": remaining}, json=json)
-    return ExitCode.FAILED if remaining else ExitCode.OK
-
-
-@command(group, examples=["echomq outbox adopt 5f3a09c1 --app tasks:app"])
-def adopt(
-    server: Annotated[str, typer.Argument(metavar="SERVER", help="The hash that `echomq doctor` shows.")],
+@command(
+    group,
+    examples=[
+        "echomq outbox retry JOB0NgWefAEJfs --app tasks:app",
+        "echomq outbox retry --server 5f3a09c1 --app tasks:app",
+    ],
+)
+def retry(
+    ids: _IdsArgument = None,
     *,
     app: _AppOption,
+    server: _ServerOption = None,
     dry_run: _DryRunOption = False,
     yes: YesOption = False,
     json: JsonOption = False,
 ) -> ExitCode:
-    """Send the jobs that were stored for another server to this one. Exits with code 1 if any remain.
+    """Send failed jobs now. Workers try each of them at least once a minute. Exits with code 1 if any fails again.
 
-    A job that has already run on the other server runs again. Later jobs for that server are not affected.
+    With `--server`, adopt the jobs that were stored for another server. They run here even if they have run there.
     """
-    selection = _select_server(server)
+    selection = _select(ids, server)
     with _open_relays(app) as relays:
         count = sum(map(len, _list_selected(relays, selection)))
         if dry_run:
-            print_record({"would_adopt": count}, json=json)
+            print_record({"would_send": count}, json=json)
             return ExitCode.OK
-        confirm(f"run {pluralize(count, 'job')} here, even if server {selection.server} has run them", yes=yes)
+        if selection.server is not None:
+            confirm(f"run {pluralize(count, 'job')} here, even if server {selection.server} has run them", yes=yes)
         sent = sum(relay.send(selection) for relay in relays)
         remaining = sum(len(relay.select(selection)) for relay in relays)
-    print_record({"sent": sent, "remaining": remaining}, json=json)
+    print_record({"sent": sent, "failed": remaining}, json=json)
     return ExitCode.FAILED if remaining else ExitCode.OK
 
 
@@ -111,17 +109,13 @@ def drop(
     ids: _IdsArgument = None,
     *,
     app: _AppOption,
-    server: Annotated[
-        str | None, typer.Option("--server", metavar="SERVER", help="Drop all jobs for this other server instead.")
-    ] = None,
+    server: _ServerOption = None,
     dry_run: _DryRunOption = False,
     yes: YesOption = False,
     json: JsonOption = False,
 ) -> None:
     """Delete failed jobs from the outbox. They never run."""
-    if ids and server is not None:
-        raise CommandError("pass either job ids or --server", ExitCode.USAGE)
-    selection = _select_failed(ids) if server is None else _select_server(server)
+    selection = _select(ids, server)
     with _open_relays(app) as relays:
         listed = _list_selected(relays, selection)  # The jobs that fail during the prompt stay.
         if (count := sum(map(len, listed))) and not dry_run:
@@ -130,14 +124,12 @@ def drop(
     print_record({"would_drop" if dry_run else "dropped": count}, json=json)
 
 
-def _select_failed(ids: list[str] | None) -> Selection:
-    return Selection([str(JobId.parse(job_id)) for job_id in ids or ()])
-
-
-def _select_server(server: str) -> Selection:
-    if not (tag := server.strip().lower()):
-        raise CommandError("the server is empty", ExitCode.USAGE)
-    return Selection(server=tag)
+def _select(ids: list[str] | None, server: str | None) -> Selection:
+    if server is None:
+        return Selection([str(JobId.parse(job_id)) for job_id in ids or ()])
+    if ids or not server.strip():
+        raise CommandError("--server needs the hash of a server, and no job ids", ExitCode.USAGE)
+    return Selection(server=server.strip().lower())
 
 
 def _list_selected(relays: list[Relay], selection: Selection) -> list[set[int]]:

@@ -218,8 +218,8 @@ def check_outbox(app: EchoMQ) -> Iterator[Finding]:
         yield problem(
             "outbox",
             f"The outbox has {pluralize(count, 'job')} for the unknown server {server}, which no worker relays.",
-            f"If that was an address of this deployment: echomq outbox adopt {server} --app APP. If it belongs to a"
-            f" deployment that is gone: echomq outbox drop --server {server} --app APP",
+            f"If that was an address of this deployment, adopt them: echomq outbox retry --server {server} --app APP."
+            f" If it belongs to a deployment that is gone: echomq outbox drop --server {server} --app APP",
             server=server,
             unrelayed=count,
         )

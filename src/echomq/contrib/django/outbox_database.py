@@ -44,6 +44,7 @@ class AliasDatabase(NamedTuple):
         if connection.connection is None:
             options = _adjust_options(connection.settings_dict["OPTIONS"], connection.vendor)
             connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}  # Only for this thread.
+            connection.ensure_connection()  # Otherwise, reading MySQL's features opens a connection of its own.
         reset_queries()  # With DEBUG, Django records every query.
         execute = partial(execute_on, connection)
         if sqlite.is_deferred(connection):

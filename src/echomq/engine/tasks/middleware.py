@@ -224,7 +224,6 @@ class Middleware:
 
         A job with `on_commit=False` does not wait for the caller's transaction. If this hook writes a row in that
         transaction, the job can finish before the row is committed, so your other hooks must cope with a missing row.
-        If Django never sends a job because an earlier `on_commit` callback has raised, no other hook follows this one.
         """
 
     def around_send(self, requests: Sequence[EnqueueRequest]) -> AbstractContextManager[Any]:

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Sequence
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from msgspec import Struct, field
+from msgspec import Struct, field, json
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.features.transactions.database import Execute, Obstacle, to_obstacle
@@ -37,6 +37,14 @@ UNRELAYED_AFTER_MS = 300_000
 _DATABASE_TAG_LENGTH: Final = 5
 _COLUMNS: Final = "marker_id, job_id, queue, name, order_key, data"
 _NEW_COLUMNS: Final = f"{_COLUMNS}, namespace, created_at_ms, state, due_at_ms, failures"
+_NEW_STATE: Final = "'pending', 0, 0"
+# psycopg takes longer to parse thousands of placeholders than PostgreSQL takes to insert the rows.
+_SELECT_FROM_JSON: Final = (
+    "SELECT marker_id, job_id, queue, name, order_key, decode(data, 'base64'), CAST(%s AS text), CAST(%s AS bigint),"
+    f" {_NEW_STATE} FROM ROWS FROM (json_to_recordset(CAST(CAST(%s AS text) AS json)) AS (marker_id text, job_id text,"
+    " queue text, name text, order_key text, data text)) WITH ORDINALITY ORDER BY ordinality"
+)
+_JSON_ENCODER: Final = json.Encoder(enc_hook=str.__str__)  # The hook accepts subclasses, such as JobId.
 _SERVER: Final = (
     f"CASE WHEN SUBSTR(marker_id, {TAG_LENGTH + 1}, 1) = '-' THEN SUBSTR(marker_id, 1, {TAG_LENGTH}) ELSE '' END"
 )
@@ -211,13 +219,17 @@ class OutboxTable:
 
     def insert(self, rows: Sequence[OutboxRow]) -> None:
         """Store rows."""
+        insert = f"INSERT INTO {self._target.replace('%', '%%')} ({_NEW_COLUMNS})"
         for batch in split_batches(rows, lambda row: len(row.data)):
             shared = self._namespace, SYSTEM_CLOCK.unix_ms()
+            if self._is_postgresql and len(batch) > 1:
+                self._execute(f"{insert} {_SELECT_FROM_JSON}", [*shared, _JSON_ENCODER.encode(batch).decode()])
+                continue
             values: list[Any] = []
             for row in batch:
                 values += row.marker_id, str(row.job_id), row.queue, row.name, row.order_key, row.data, *shared
-            tuples = ", ".join([f"({_placeholders(range(8))}, '{RowState.PENDING}', 0, 0)"] * len(batch))
-            self._execute(f"INSERT INTO {self._target.replace('%', '%%')} ({_NEW_COLUMNS}) VALUES {tuples}", values)
+            tuples = ", ".join([f"({_placeholders(range(8))}, {_NEW_STATE})"] * len(batch))
+            self._execute(f"{insert} VALUES {tuples}", values)
 
     def try_insert(self, rows: Sequence[OutboxRow]) -> Exception | None:
         """Store all rows, or else none and return the error. Raises only if the error has ended the transaction."""

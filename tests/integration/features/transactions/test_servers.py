@@ -240,11 +240,16 @@ def test_commands_adopt_or_drop_the_rows_of_another_server(
         return result
 
     assert [job["server"] for job in run("list").data["jobs"]] == [other, other, other, own]
-    for refused, code in ((f"adopt {own}", 2), (f"drop --server {own}", 2), ("adopt ''", 2), ("adopt 00000000", 3)):
+    for refused, code in (
+        (f"retry --server {own}", 2),
+        (f"drop --server {own}", 2),
+        ("retry --server ''", 2),
+        ("retry --server 00000000", 3),
+    ):
         run(f"{refused} --yes", code=code)
-    assert run(f"adopt {other.upper()} --dry-run").data == {"would_adopt": 3}
-    assert run(f"adopt {other}", reply="n", code=None).prompts
-    assert run(f"adopt {other} --yes").data == {"sent": 3, "remaining": 0}
+    assert run(f"retry --server {other.upper()} --dry-run").data == {"would_send": 3}
+    assert run(f"retry --server {other}", reply="n", code=None).prompts
+    assert run(f"retry --server {other} --yes").data == {"sent": 3, "failed": 0}
     assert shop.complete_jobs() == [0, 1, 2]
 
     leave_rows(laptop, 4)

@@ -306,7 +306,7 @@ class OutboxTest(unittest.TestCase):
             with transaction.atomic():
                 Note.objects.create(text="order")
                 first = ordered.enqueue(1)
-            second = ordered.options(queue="elsewhere").enqueue(2)
+            second = debounced.enqueue(-1)
 
         assert (is_on_server(first), is_on_server(second), opened) == (True, True, [])
 
