@@ -17,7 +17,7 @@ RELEASED = {
     "2-encrypted": "46a90dcbb76ab8403d5cab2f6b9430db967575bdb0b38296555e7ee1fe1395ae",
     "2-plain": "e1c22076619b6f134eb530791d129207f3b634c6c984df68c9e1c8416c1a1dab",
 }
-# Keys of the current data version that its snapshots lack. 0.2.0 only writes this one when it sends a row of the outbox.
+# Keys of the current data version that its snapshots lack. 0.2.0 only writes this one when it sends an outbox row.
 UNRECORDED = {"zset {emq}:markers:outbox "}
 
 

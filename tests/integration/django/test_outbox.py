@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import shutil
 import sqlite3
 from pathlib import Path
 
@@ -135,7 +134,7 @@ with transaction.atomic("other"):
     write.enqueue("a")
 """
     project.shell(MIGRATE + killed_after_commit)
-    before = shutil.copy(project.path / "other.sqlite3", project.path / "copy.sqlite3").read_bytes()
+    before = (project.path / "other.sqlite3").copy(project.path / "copy.sqlite3").read_bytes()
 
     log = project.manage("echomq", "worker", "--burst", "--single-process", "--skip-checks")
 

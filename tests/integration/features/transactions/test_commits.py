@@ -240,14 +240,14 @@ def test_large_commit_does_not_look_like_an_outage(
 def test_call_that_times_out_behind_others_does_not_report_an_outage(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    outbox, release, entered = state_of(shop.app).backend.get_outbox(), threading.Event(), threading.Event()
+    outbox, entered, release = state_of(shop.app).backend.get_outbox(), threading.Barrier(2), threading.Event()
     assert outbox is not None
     monkeypatch.setattr(
         threads, "SYSTEM_CLOCK", mock.Mock(**{"monotonic.return_value": 1.0})
     )  # No call takes any time.
     with ThreadPoolExecutor(1) as pool:
-        pool.submit(outbox._try, lambda: (entered.set(), release.wait(60)))
-        assert entered.wait(60)
+        pool.submit(outbox._try, lambda: (entered.wait(60), release.wait(60)))
+        entered.wait(60)
         monkeypatch.setattr(producer, "MAX_WAIT_S", 0.01)
         assert outbox._try(lambda: True) is None
         release.set()

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
@@ -82,7 +82,7 @@ def test_calls_that_could_overtake_or_miss_a_row_raise(shop: Shop) -> None:
     ordered, job = shop.add_ordered_task(), shop.ship.enqueue(1)
     with shop.crashing_transaction():
         unsent = shop.ship.enqueue(2)
-    calls = [
+    calls: list[Callable[[], object]] = [
         lambda: ordered.enqueue(3),
         lambda: shop.ship.options(unique=Unique(debounce=1)).enqueue(4),
         lambda: job.signal("paid"),
