@@ -233,8 +233,8 @@ class OutboxUnavailableError(ConnectionFailedError):
 
     is_transient = True
 
-    def __init__(self, reason: str) -> None:
-        super().__init__(f"Cannot look for unsent jobs in the outbox, because the database is unavailable: {reason}")
+    def __init__(self, database: str, reason: str) -> None:
+        super().__init__(f"Cannot look for unsent jobs in the outbox of the database {database!r}: {reason}")
 
 
 class RequiresResp3Error(ConnectionFailedError):

@@ -58,10 +58,11 @@ def check_producer(state_dir: Path) -> None:
     _reject_misplaced_url()
     require_package()
     if not (_django_setting("DEBUG") or has_worker(state_dir)):
+        alternative = "start a worker first" if _django_setting("DEBUG") is None else "turn DEBUG on"
         raise InvalidUrlError(
             f"it is not set, and no worker is using the embedded server in {state_dir}, so no job would run. Set the"
-            " environment variable ECHOMQ_URL to your workers' server. To use the embedded server, start a worker"
-            " first, or set ECHOMQ_EMBEDDED=1",
+            f" environment variable ECHOMQ_URL to your workers' server. To use the embedded server, {alternative},"
+            " or set ECHOMQ_EMBEDDED=1",
             "ECHOMQ_URL",
         )
 

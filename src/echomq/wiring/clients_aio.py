@@ -19,7 +19,7 @@ from typing import Any, Protocol
 
 from echomq._stopping.interrupts import shield
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import OutboxUnavailableError, task_mismatch_error
+from echomq._utils.errors import task_mismatch_error
 from echomq.engine.producer.aio import AsyncJobWriter
 from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.session import SessionManager
@@ -345,12 +345,7 @@ class AsyncClients:
         started, awaited = SYSTEM_CLOCK.monotonic(), handle
         outcome = await self._backend.await_finished(handle, remaining_ms)
         if isinstance(outcome, Gone):
-            try:
-                outcome, awaited = await self._requests.wait_for_missing(handle, started, remaining_ms)
-            except OutboxUnavailableError:
-                if (finished := await self._search_histories(handle)) is None:
-                    raise
-                outcome = finished
+            outcome, awaited = await self._requests.wait_for_missing(handle, started, remaining_ms)
         if isinstance(outcome, Gone | Removed):
             await self.check_not_moved(awaited)
         if isinstance(outcome, Gone):
@@ -379,6 +374,11 @@ class AsyncClients:
         # The job is still in the outbox.
         task = handle.definition.name
         return JobStatus(job_id=handle.job_id, state=JobState.PENDING, queue=handle.queue, task=task, awaits_relay=True)
+
+    async def is_known(self, handle: JobHandle[Any]) -> bool:
+        """Return whether the job's queue has the job, or a record of it."""
+        status = await self._status_reader.status(self.jobs_for(handle), handle.job_id, names=handle.definition.names)
+        return status.state is not JobState.ABSENT
 
     async def register_schedule(self, message: Message[Any], schedule: NewSchedule) -> ScheduleRegistered | Deferred:
         """Implement `EchoMQ.schedule`."""

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 from echomq._stopping.interrupts import shield
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import OutboxUnavailableError, task_mismatch_error
+from echomq._utils.errors import task_mismatch_error
 from echomq.engine.producer.sync import SyncJobWriter
 from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.session import SessionManager
@@ -344,12 +344,7 @@ class SyncClients:
         started, awaited = SYSTEM_CLOCK.monotonic(), handle
         outcome = self._backend.wait_finished(handle, remaining_ms)
         if isinstance(outcome, Gone):
-            try:
-                outcome, awaited = self._requests.wait_for_missing(handle, started, remaining_ms)
-            except OutboxUnavailableError:
-                if (finished := self._search_histories(handle)) is None:
-                    raise
-                outcome = finished
+            outcome, awaited = self._requests.wait_for_missing(handle, started, remaining_ms)
         if isinstance(outcome, Gone | Removed):
             self.check_not_moved(awaited)
         if isinstance(outcome, Gone):
@@ -378,6 +373,11 @@ class SyncClients:
         # The job is still in the outbox.
         task = handle.definition.name
         return JobStatus(job_id=handle.job_id, state=JobState.PENDING, queue=handle.queue, task=task, awaits_relay=True)
+
+    def is_known(self, handle: JobHandle[Any]) -> bool:
+        """Return whether the job's queue has the job, or a record of it."""
+        status = self._status_reader.status(self.jobs_for(handle), handle.job_id, names=handle.definition.names)
+        return status.state is not JobState.ABSENT
 
     def register_schedule(self, message: Message[Any], schedule: NewSchedule) -> ScheduleRegistered | Deferred:
         """Implement `EchoMQ.schedule`."""

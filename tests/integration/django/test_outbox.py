@@ -120,7 +120,10 @@ def test_worker_without_a_url_needs_debug_or_the_embedded_server(project: Projec
     assert "0 completed" in project.manage("echomq", "worker", "--burst", *flags)
 
 
-def test_unlisted_database_with_the_table_is_relayed_but_its_copy_is_not(project: Project, valkey: RealServer) -> None:
+@pytest.mark.parametrize("is_server_emptied", [False, True])
+def test_unlisted_database_with_the_table_is_relayed_but_its_copy_is_not(
+    project: Project, valkey: RealServer, is_server_emptied: bool
+) -> None:
     names = {alias: f"{alias}.sqlite3" for alias in ("default", "other", "copy", "unmigrated")} | {"gone": "/no/file"}
     databases = {alias: SQLITE | {"NAME": name} for alias, name in names.items()}
     project.configure(DATABASES=databases | {"no_driver": {"ENGINE": "django.db.backends.oracle"}})
@@ -134,6 +137,8 @@ with transaction.atomic("other"):
     write.enqueue("a")
 """
     project.shell(MIGRATE + killed_after_commit)
+    if is_server_emptied:
+        valkey.execute("FLUSHALL")
     before = (project.path / "other.sqlite3").copy(project.path / "copy.sqlite3").read_bytes()
 
     log = project.manage("echomq", "worker", "--burst", "--single-process", "--skip-checks")
@@ -143,16 +148,46 @@ with transaction.atomic("other"):
     assert (project.path / "copy.sqlite3").read_bytes() == before
 
 
+def test_calls_only_depend_on_an_unlisted_database_once_it_has_had_rows(project: Project) -> None:
+    project.configure(DATABASES={alias: SQLITE | {"NAME": f"{alias}.sqlite3"} for alias in ("default", "other")})
+    setup = """
+import os
+from django.db import connections, transaction
+from cases.outbox import is_on_server, ordered
+"""
+    first = """
+call_command("migrate", database="other", verbosity=0)
+connections.close_all()
+connections["other"].connect = connections.settings["other"]["NAME"] = None
+assert is_on_server(ordered.enqueue(1))
+del connections["other"].connect
+connections.settings["other"]["NAME"] = "other.sqlite3"
+with transaction.atomic("other"):
+    transaction.on_commit(lambda: os._exit(0), "other")
+    ordered.enqueue(2)
+"""
+    project.shell(MIGRATE + setup + first)
+
+    assert project.shell(setup + "print(is_on_server(ordered.enqueue(3)))") == "False"
+    assert count_rows(project.path / "other.sqlite3") == 2
+
+
 @pytest.mark.postgres
-def test_job_is_cancelled_while_the_database_is_down(project: Project, postgres: Postgres) -> None:
+def test_job_is_cancelled_while_the_table_is_locked_or_the_database_is_down(
+    project: Project, postgres: Postgres
+) -> None:
     project.environ |= postgres.environ
     project.configure(DATABASES={"default": POSTGRESQL})
-    job_id = project.shell(MIGRATE + ENQUEUE)
+    first, second = project.shell(MIGRATE + ENQUEUE + ENQUEUE).split()
+    cancel = "from demo.tasks import write; print(write.handle({!r}).cancel())"
+
+    with postgres.connect() as holder, holder.transaction():
+        holder.execute("LOCK TABLE echomq_outbox")
+        outputs = [project.shell("from django.db import connection; connection.connect(); " + cancel.format(first))]
     postgres.stop()
+    outputs.append(project.shell(cancel.format(second)))
 
-    output = project.shell(f"from demo.tasks import write; print(write.handle({job_id!r}).cancel())")
-
-    assert output.startswith("Cancelled")
+    assert [output.partition("(")[0] for output in outputs] == ["Cancelled"] * 2, outputs
 
 
 @pytest.mark.postgres

@@ -137,7 +137,7 @@ def _list_selected(relays: list[Relay], selection: Selection) -> list[set[int]]:
         raise CommandError(f"{selection.server} is this server, whose jobs the workers relay", ExitCode.USAGE)
     listed = [relay.select(selection) for relay in relays]
     if selection.job_ids and not any(listed):
-        raise CommandError(f"the outbox has no failed job with the id {' or '.join(selection.job_ids)}")
+        raise CommandError(f"the outbox has no failed job of this server with the id {' or '.join(selection.job_ids)}")
     if selection.server is not None and not any(listed):
         raise CommandError(f"the outbox has no job for the server {selection.server}")
     return listed
@@ -148,7 +148,7 @@ def _open_relays(target: str) -> Iterator[list[Relay]]:
     with ExitStack() as stack:
         app = stack.enter_context(closing(load_app(target)))
         relays = [stack.enter_context(closing(relay)) for relay in state_of(app).backend.create_relays()]
-        if not (relays := [relay for relay in relays if relay.is_in_use()]):
+        if not (relays := [relay for relay in relays if relay.find_use(asks_server=False)]):
             raise CommandError(f"{target} has no transactional outbox", ExitCode.USAGE)
         try:
             yield relays

@@ -31,7 +31,7 @@ _DEFAULTS: Final[Mapping[str, Any]] = {
     "ENQUEUE_ON_COMMIT": True,
     "IMPORTS": (),
     "MIDDLEWARE": (),
-    "OUTBOX_DATABASES": ("default",),
+    "OUTBOX_DATABASES": (),  # See `_outbox_aliases`.
 }
 _OPTION_CLASSES: Final = {"connection": ConnectionOptions, "durability": Durability}
 # Besides the keys in `_DEFAULTS`, the setting accepts the parameters of `EchoMQ` in upper case, such as `URL`.

@@ -79,8 +79,8 @@ class DatabaseMiddleware(Middleware, TransactionSource):
     Args:
         app: The application.
         on_commit: Whether to defer jobs that do not set the `on_commit` option.
-        outbox: The aliases of the databases that have an outbox table. None means `default`, and any other that turns
-            out to have one.
+        outbox: The aliases of the databases that have an outbox table. None means `default`, and any other in which
+            a transaction can store rows.
     """
 
     def __init__(self, app: EchoMQ, *, on_commit: bool, outbox: Sequence[str] | None = ()) -> None:
@@ -409,16 +409,14 @@ class _Outbox:
         listed = [DEFAULT_DB_ALIAS] if aliases is None else aliases
         # Without an engine, Django uses a backend that rejects everything.
         others = [alias for alias, each in settings.DATABASES.items() if each.get("ENGINE")] if aliases is None else []
-        self._databases = {
-            alias: AliasDatabase(alias, None if alias in listed else alias) for alias in (*listed, *others)
-        }
+        self._databases = {alias: AliasDatabase(alias, is_optional=alias not in listed) for alias in (*listed, *others)}
 
     def list_databases(self) -> list[AliasDatabase]:
         """Return the databases that may support the outbox. Their backends cannot be loaded before the applications."""
         if not apps.apps_ready or not apps.is_installed("echomq.contrib.django"):
             return []
         # The backend of an unlisted database is not loaded here, because this process may lack its driver.
-        return [each for each in self._databases.values() if each.optional_name or each.vendor in VENDORS]
+        return [each for each in self._databases.values() if each.is_optional or each.vendor in VENDORS]
 
     def on_connect(self, connection: BaseDatabaseWrapper, **_: object) -> None:
         """Protect the connection's transactions from the relay's locks."""

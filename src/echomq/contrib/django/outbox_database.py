@@ -18,13 +18,13 @@ VENDORS: Final = ("postgresql", "mysql", "sqlite")
 class AliasDatabase(NamedTuple):
     """A database. It is also its own `Connection`, because Django gives each thread another connection."""
 
-    alias: str
-    optional_name: str | None
+    name: str
+    is_optional: bool
 
     @property
     def vendor(self) -> str:
         """The kind of database."""
-        return connections[self.alias].vendor
+        return connections[self.name].vendor
 
     def create_connection(self) -> "AliasDatabase":
         """Return the connection for a thread of the outbox's own."""
@@ -34,13 +34,13 @@ class AliasDatabase(NamedTuple):
 
     def borrow(self) -> "Execute | None":
         """Return how to read on the calling thread's connection, if that is open and outside a transaction."""
-        connection = connections[self.alias]
+        connection = connections[self.name]
         is_idle = connection.connection is not None and connection.autocommit and not connection.in_atomic_block
         return partial(execute_on, connection) if is_idle else None
 
     def run[T](self, work: "Callable[[Execute, str], T]") -> T:
         """Call `work` in a transaction."""
-        connection = connections[self.alias]
+        connection = connections[self.name]
         if connection.connection is None:
             options = _adjust_options(connection.settings_dict["OPTIONS"], connection.vendor)
             connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}  # Only for this thread.
@@ -52,12 +52,12 @@ class AliasDatabase(NamedTuple):
         if not connection.features.has_select_for_update_skip_locked:
             # Use no transaction here, because on SQLite a transaction that has read may fail to write.
             return work(execute, "")
-        with transaction.atomic(self.alias):
+        with transaction.atomic(self.name):
             return work(execute, "FOR UPDATE SKIP LOCKED")
 
     def close(self) -> None:
         """Close the calling thread's connection."""
-        connections[self.alias].close()
+        connections[self.name].close()
 
 
 def _adjust_options(options: dict[str, Any], vendor: str) -> dict[str, Any]:

@@ -74,15 +74,17 @@ class EngineDatabase(NamedTuple):
     """Implements the outbox's `Database`."""
 
     engine: sa.Engine
+    is_optional: bool = False
+
+    @property
+    def name(self) -> str:
+        """The database's name in the engine's URL."""
+        return self.engine.url.database or self.vendor
 
     @property
     def vendor(self) -> str:
         """The kind of database."""
         return self.engine.dialect.name
-
-    @property
-    def optional_name(self) -> None:
-        """None, because the application has said that the database has the table."""
 
     def create_connection(self) -> "_Connection":
         """Return a connection that is outside the engine's pool."""

@@ -1,13 +1,11 @@
 """Use an outbox table outside the application's transactions, with a deadline and at most one more connection."""
 
-import math
 import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import OutboxUnavailableError
 from echomq._utils.locks import ForkSafeLock
 from echomq.features.transactions.database import Connection, Database, Execute, Obstacle, describe_error, to_obstacle
@@ -22,9 +20,6 @@ STATEMENT_TIMEOUT_S = 10
 
 _MAX_IDLE_S: Final = 10
 _MAX_STUCK_THREADS: Final = 100
-_PROBE_TIMEOUT_S: Final = 3
-_MIN_PROBE_INTERVAL_S: Final = 10
-_MAX_PROBE_INTERVAL_S: Final = 600
 
 # The database also ends a transaction whose client has gone silent. Its locks would hide rows from other relays.
 _MYSQL_TIMEOUTS: Final = "SET SESSION wait_timeout = {0}, lock_wait_timeout = {1}, innodb_lock_wait_timeout = {1}"
@@ -43,34 +38,26 @@ class OutboxDatabase:
     timeout, and wait for hours on a connection whose peer has vanished. Such a thread cannot be interrupted, so it is
     left behind as *stuck*, and replaced.
 
-    A database that the application has not listed is *optional*. It only counts while it has a writable table. It may
-    also be a replica or a copy of another database, so only the rows that were stored under its own name count.
+    A database that the application has not listed is *optional*. Transactions store rows in its table like in any
+    other, but nobody reads the table until one has done so. The database may be a replica, whose rows are copies that
+    relays must not touch, or it may have nothing to do with jobs, which then must not depend on it.
 
     Attributes:
-        tag: What the rows that are stored in this database have in their marker ids.
+        name: What the application calls the database.
+        tag: Names the database in the marker ids of its rows, and on the server.
+        is_optional: Whether the database is optional.
     """
 
     def __init__(self, database: Database, namespace: str | None) -> None:
-        self.tag = tag_of_database(database.optional_name)
+        self.name = database.name
+        self.tag = tag_of_database(database.name)
+        self.is_optional = database.is_optional
         self._database = database
         self._namespace = namespace
         self._lock = ForkSafeLock()
         self._current: dict[int, tuple[RequestThread, Connection]] = {}  # By process id.
         self._stuck: list[RequestThread] = []
         self._schema: str | None = None
-        self._is_in_use = database.optional_name is None
-        self._probe_at = -math.inf
-        self._probe_interval_s = _MIN_PROBE_INTERVAL_S
-
-    def is_in_use(self) -> bool:
-        """Return whether the database can have rows. An optional database is asked at growing intervals."""
-        if not self._is_in_use and SYSTEM_CLOCK.monotonic() >= self._probe_at:
-            with suppress(Exception):  # It may be unreachable from here, or of a kind that the outbox does not support.
-                if self.run(OutboxTable.find_obstacle, timeout_s=_PROBE_TIMEOUT_S) in (None, Obstacle.AMBIGUOUS):
-                    self._is_in_use = True
-            self._probe_at = SYSTEM_CLOCK.monotonic() + self._probe_interval_s
-            self._probe_interval_s = min(self._probe_interval_s * 2, _MAX_PROBE_INTERVAL_S)
-        return self._is_in_use
 
     def open_for_insert(self, execute: Execute) -> OutboxTable | Obstacle:
         """Return the table within one of the application's transactions, or why that cannot insert rows.
@@ -83,13 +70,19 @@ class OutboxDatabase:
             with suppress(Exception):
                 self._schema = self.run(OutboxTable.find_schema)
             obstacle = self._table(execute, schema=self._schema).find_obstacle()
-        self._is_in_use = self._is_in_use or obstacle is None
         return obstacle or self._table(execute, schema=self._schema)
 
     def read[T](
-        self, read: Callable[[OutboxTable], T], scope: Scope | None = None, *, timeout_s: float | None = None
+        self,
+        read: Callable[[OutboxTable], T],
+        scope: Scope | None = None,
+        *,
+        timeout_s: float | None = None,
+        borrows: bool = True,
     ) -> T | None:
-        """Read committed rows, on the caller's own connection if possible. Return None if there is no table to read.
+        """Read committed rows. Return None if there is no table to read.
+
+        With `borrows`, the caller's own connection is used if possible. That saves a connection, but has no deadline.
 
         Raises:
             OutboxUnavailableError: The database has failed.
@@ -97,7 +90,8 @@ class OutboxDatabase:
         run = partial(self.run, read, scope, timeout_s=timeout_s)
         try:
             try:
-                if (execute := self._database.borrow()) and (table := self._table(execute, scope)).is_safe_to_read():
+                execute = self._database.borrow() if borrows else None
+                if execute and (table := self._table(execute, scope)).is_safe_to_read():
                     return read(table)
                 return run()
             except Exception as error:  # Each driver has its own exceptions.
@@ -107,7 +101,7 @@ class OutboxDatabase:
         except Exception as error:
             if to_obstacle(error) in (Obstacle.MISSING, Obstacle.DENIED):
                 return None
-            raise OutboxUnavailableError(describe_error(error)) from error
+            raise OutboxUnavailableError(self.name, describe_error(error)) from error
 
     def run[T](
         self, work: Callable[[OutboxTable], T], scope: Scope | None = None, *, timeout_s: float | None = None
@@ -168,7 +162,6 @@ class OutboxDatabase:
             self._namespace,
             is_postgresql=self._database.vendor == "postgresql",
             scope=scope,
-            database_tag=None if self._database.optional_name is None else self.tag,
             lock_clause=lock_clause,
             schema=schema,
         )

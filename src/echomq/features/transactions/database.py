@@ -37,8 +37,13 @@ class Database(Protocol):
         ...
 
     @property
-    def optional_name(self) -> str | None:
-        """The database's name, if the application has not said that it has an outbox table. See `OutboxDatabase`."""
+    def name(self) -> str:
+        """What the application calls the database."""
+        ...
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether the application has left it open if the database has an outbox table. See `OutboxDatabase`."""
         ...
 
     def create_connection(self) -> Connection:
@@ -70,7 +75,7 @@ class Obstacle(Enum):
 _OBSTACLES: Final[dict[object, Obstacle]] = {
     **dict.fromkeys(["42P01", 1146, "SQLITE_CANTOPEN"], Obstacle.MISSING),
     **dict.fromkeys(["42501", 1142], Obstacle.DENIED),
-    **dict.fromkeys(["55P03", 1100, 1205], Obstacle.LOCKED),
+    **dict.fromkeys(["55P03", "57014", 1100, 1205], Obstacle.LOCKED),
     # SQLite is only busy for a transaction that has yet to write, which would have committed without the outbox.
     **dict.fromkeys(["25006", 1290, 1792, 1836, "SQLITE_READONLY", "SQLITE_BUSY"], Obstacle.READ_ONLY),
 }

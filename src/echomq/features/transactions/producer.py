@@ -11,9 +11,10 @@ commit.
 import math
 import os
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import batched
 from typing import Final, cast
 
 from msgspec import Struct
@@ -37,14 +38,14 @@ from echomq.features.transactions.deferred import DeferredSend, OutboxEntry, Row
 from echomq.features.transactions.rows import OutboxRow, RowData
 from echomq.features.transactions.selection import TransactionalStack
 from echomq.features.transactions.sender import LOG, RowSender
-from echomq.features.transactions.servers import USE_MARKER, ServerTags
+from echomq.features.transactions.servers import USE_MARKER, LookUp, ServerTags
 from echomq.features.transactions.table import UNRELAYED_AFTER_MS, OutboxTable, assign_tags
 from echomq.features.transactions.threads import RequestThread
 from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.outbox.records import Relayed
-from echomq.protocol.sizes import MAX_BATCH_SIZE, split_batches
+from echomq.protocol.sizes import split_batches
 
 MAX_WAIT_S = 1.0
 """How long a caller waits for the server."""
@@ -55,6 +56,7 @@ PAUSE_S = 5.0
 CHECK_INTERVAL_S = 300.0
 """How often a producer checks that the table is being relayed, and repeats a warning."""
 
+_BATCH_SIZE: Final = 250
 _MAX_IDLE_S: Final = 0.1
 _MAX_DIRECT_CHANGES: Final = 3
 """How many signals, cancellations and the like to send after a commit. They are slow, so relays send the rest."""
@@ -149,7 +151,11 @@ class OutboxProducer:
         # Ask first, because building the rows runs the `around_send` hooks, which a send would run again.
         if isinstance(table := outbox.open_for_insert(execute), Obstacle):
             self.bypass(sends, None if table is Obstacle.READ_ONLY else table.value)
-        elif (error := self._insert(sends, outbox, table.try_insert)) is not None:
+            return
+        if outbox.is_optional and outbox.tag not in self._tags.databases:
+            self._tags.add_databases([outbox.tag])
+            self._try(self._tags.record)  # Before the commit, after which this process could die.
+        if (error := self._insert(sends, outbox, table.try_insert)) is not None:
             self.bypass(sends, None if to_obstacle(error) is Obstacle.READ_ONLY else describe_error(error))
 
     def bypass(self, sends: Sequence[DeferredSend], problem: str | None) -> None:
@@ -175,7 +181,7 @@ class OutboxProducer:
         read_at_ms = SYSTEM_CLOCK.unix_ms()
         by_send = {send: send.to_outbox() for send in sends}
         unsent = [entry for entries in by_send.values() for entry in entries]
-        assign_tags(rows := [entry.row for entry in unsent], self._tags.own, database.tag)
+        assign_tags(rows := [entry.row for entry in unsent], self._tags.own + database.tag)
         if rows and (error := insert(rows)) is not None:
             return error
         refused: set[OutboxRow] = set()
@@ -224,21 +230,22 @@ class OutboxProducer:
             OutboxUnavailableError: The order of the rows cannot be ensured.
         """
         try:
-            for database in self._in_use() if order_keys else ():
-                if self._has_pending(database, order_keys, None if is_strict else MAX_WAIT_S):
+            for database in self._in_use(self._look_up_tags) if order_keys else ():
+                if self._has_pending(database, order_keys, is_strict=is_strict):
                     return self._defer_to(database)
         except OutboxUnavailableError:
             if is_strict:
                 raise
         if in_outage and not self._responds():
-            for database in self._in_use():
+            for database in self._in_use(self._look_up_tags):
                 with suppress(OutboxUnavailableError):  # The server may be back by now, and a direct send is retried.
                     if (deferral := self._defer_to(database)) is not None:
                         return deferral
         return None
 
-    def _has_pending(self, database: OutboxDatabase, order_keys: Collection[str], timeout_s: float | None) -> bool:
-        read = partial(database.read, lambda table: table.has_pending(order_keys), timeout_s=timeout_s)
+    def _has_pending(self, database: OutboxDatabase, order_keys: Collection[str], *, is_strict: bool) -> bool:
+        has_pending = partial(OutboxTable.has_pending, order_keys=order_keys)
+        read = partial(database.read, has_pending, timeout_s=None if is_strict else MAX_WAIT_S, borrows=is_strict)
         try:
             return bool(self._tags.read_own(read, look_up=self._look_up_tags))
         except DisconnectedError:  # There is a row, which may be this server's.
@@ -264,15 +271,11 @@ class OutboxProducer:
 
     def _defer_to(self, database: OutboxDatabase) -> Deferral | None:
         """Return a deferral that stores rows in a database, unless that has no table to write to."""
-        try:
-            obstacle = database.run(OutboxTable.find_obstacle)
-        except Exception as error:  # Each driver has its own exceptions.
-            if (obstacle := to_obstacle(error)) is None:
-                raise OutboxUnavailableError(describe_error(error)) from error
+        [obstacle] = database.read(lambda table: [table.find_obstacle()], borrows=False) or [Obstacle.MISSING]
         if obstacle in (None, Obstacle.AMBIGUOUS):
             return Deferral(partial(self._store_alone, database), partial(self._astore_alone, database))
         if obstacle is Obstacle.LOCKED:
-            raise OutboxUnavailableError(obstacle.value)
+            raise OutboxUnavailableError(database.name, obstacle.value)
         if obstacle is not Obstacle.READ_ONLY:
             self._report(obstacle.value)
         return None
@@ -293,13 +296,18 @@ class OutboxProducer:
         self._sessions.current.on_disconnect.add(opened.close)
         return opened
 
-    def _in_use(self) -> Iterator[OutboxDatabase]:
-        return filter(OutboxDatabase.is_in_use, map(self._open, self._middleware.outbox_databases))
+    def _in_use(self, look_up: LookUp) -> list[OutboxDatabase]:
+        """Return the databases that can have rows."""
+        databases, tags = [*map(self._open, self._middleware.outbox_databases)], self._tags
+        if unknown := {each.tag for each in databases if each.is_optional} - tags.databases:
+            with suppress(DisconnectedError):
+                tags.add_databases(look_up(unknown))
+        return [each for each in databases if not each.is_optional or each.tag in tags.databases]
 
     def _find_rows(self, job_id: JobId) -> list[OutboxRow]:
         return [
             row
-            for database in self._in_use()
+            for database in self._in_use(self._tags.look_up)
             for row in self._tags.read_own(partial(database.read, lambda table: table.find(job_id))) or ()
         ]
 
@@ -339,8 +347,9 @@ class OutboxProducer:
         if self._is_paused():
             return
         left = {*[entry.row for entry in commit.entries if entry.row.is_change][_MAX_DIRECT_CHANGES:]}
-        # In batches, because the time limit is meant for one round trip.
-        for entries in split_batches([each for each in commit.entries if each.row not in left], _size_of):
+        # In small batches, because the time limit is meant for a round trip, and not for our own work.
+        chunks = batched((each for each in commit.entries if each.row not in left), _BATCH_SIZE, strict=False)
+        for entries in (entries for chunk in chunks for entries in split_batches(chunk, _size_of)):
             self._link(database, [entry.row for entry in entries if entry.row.order_key])
             self._batches.append(batch := _Batch(entries, commit.read_at_ms, commit.refused))
             if self._try(partial(self._send_batches, batch)) is None:
@@ -366,7 +375,7 @@ class OutboxProducer:
         """Send the waiting batches up to this one, several in a pipeline. An earlier call may have sent them."""
         while last in self._batches:
             batches = [self._batches.popleft()]
-            while self._batches and sum(len(each.entries) for each in (*batches, self._batches[0])) <= MAX_BATCH_SIZE:
+            while self._batches and sum(len(each.entries) for each in (*batches, self._batches[0])) <= _BATCH_SIZE:
                 batches.append(self._batches.popleft())
             pairs = [(batch, entry) for batch in batches for entry in batch.entries]
             read_at_ms = min(batch.read_at_ms for batch in batches)
@@ -436,7 +445,7 @@ class OutboxProducer:
 
     def _pause(self, reason: object) -> None:
         self._paused = os.getpid(), self._sessions.current, SYSTEM_CLOCK.monotonic() + PAUSE_S
-        self._tags.expect_data_loss()
+        self._tags.record_soon()  # The server may come back empty.
         level = self._log_throttle.level("unavailable")
         LOG.log(level, "The server is unavailable, so jobs wait in the outbox until a worker sends them: %s", reason)
 
@@ -445,8 +454,12 @@ def _size_of(entry: OutboxEntry) -> int:
     return len(entry.row.data)
 
 
-def _insert_alone(database: OutboxDatabase, rows: Sequence[OutboxRow]) -> None:
+def _insert_alone(database: OutboxDatabase, rows: Sequence[OutboxRow]) -> Exception | None:
+    """Store rows in a transaction of their own. If the table forbids that, return the error, so that they are sent."""
     try:
         database.run(lambda table: table.insert(rows))
     except Exception as error:  # Each driver has its own exceptions.
+        if to_obstacle(error) is Obstacle.DENIED:
+            return error
         raise OutcomeUnknownError("A row of the outbox", idempotent=False, reason=describe_error(error)) from error
+    return None

@@ -13,6 +13,7 @@ In that order, a crash at any point neither repeats a job nor leaves a marker be
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -65,9 +66,20 @@ class Relay:
         self._middleware = middleware
         self._replicas = ReplicaCheck(sessions)
 
+    @property
     def is_in_use(self) -> bool:
-        """Return whether the database can have rows. The other methods assume so."""
-        return self._database.is_in_use()
+        """Whether the database is known to use the outbox. `step` and the operators' methods assume so."""
+        return not self._database.is_optional or self._database.tag in self._tags.databases
+
+    def find_use(self, *, asks_server: bool) -> bool:
+        """Find out whether an optional database is in use, from the server or else from the database's own rows."""
+        tag = self._database.tag
+        with suppress(Exception):  # The database may be unreachable from here, or of a kind that has no outbox.
+            if not self.is_in_use and (
+                self._tags.look_up([tag]) if asks_server else self._database.run(lambda table: table.has_rows_of(tag))
+            ):
+                self._tags.add_databases([tag])
+        return self.is_in_use
 
     def is_own(self, tag: str) -> bool:
         """Return whether workers take the rows that have a server's tag."""
@@ -102,7 +114,10 @@ class Relay:
         """Delete the rows that `select` has returned, unless they have been sent since. Return their number."""
         count = 0
         for page, _ in self._pages(selection):
-            if not (rows := [claimed for claimed in page if claimed.id in row_ids]):
+            self._delete([claimed for claimed in page if claimed.state is RowState.DONE])
+            if not (
+                rows := [claimed for claimed in page if claimed.id in row_ids and claimed.state is RowState.PENDING]
+            ):
                 continue
             self._mark_done(rows)
             # The jobs of another server are not this deployment's, and most of them have run.

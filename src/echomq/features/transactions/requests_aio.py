@@ -72,6 +72,7 @@ class _Clients(Protocol):
     async def possible_keys(self, handle: JobHandle[Any]) -> Sequence[QueueKeys]: ...
     async def check_not_moved(self, handle: JobHandle[Any]) -> None: ...
     async def check_task(self, handle: JobHandle[Any]) -> None: ...
+    async def is_known(self, handle: JobHandle[Any]) -> bool: ...
 
 
 class AsyncJobRequests:
@@ -225,6 +226,8 @@ class AsyncJobRequests:
         try:
             found = await AsyncWaits.for_database(partial(outbox.send_stored, handle.job_id, cancel=names))
         except OutboxUnavailableError:
+            if await self._clients.is_known(handle):  # It has ended.
+                return None
             if (elsewhere := await self._search_queues(handle)) is None:
                 raise
             return elsewhere

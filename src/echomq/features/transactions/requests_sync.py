@@ -73,6 +73,7 @@ class _Clients(Protocol):
     def possible_keys(self, handle: JobHandle[Any]) -> Sequence[QueueKeys]: ...
     def check_not_moved(self, handle: JobHandle[Any]) -> None: ...
     def check_task(self, handle: JobHandle[Any]) -> None: ...
+    def is_known(self, handle: JobHandle[Any]) -> bool: ...
 
 
 class SyncJobRequests:
@@ -224,6 +225,8 @@ class SyncJobRequests:
         try:
             found = SyncWaits.for_database(partial(outbox.send_stored, handle.job_id, cancel=names))
         except OutboxUnavailableError:
+            if self._clients.is_known(handle):  # It has ended.
+                return None
             if (elsewhere := self._search_queues(handle)) is None:
                 raise
             return elsewhere

@@ -6,6 +6,8 @@ Deployments can share a database, as when a laptop or a review app uses that of 
 One server can have several addresses, and its address can change. Producers and workers therefore record their tags on
 the server. A process takes the rows with its own tag, even if the server has lost its data, and those with a recorded
 tag. Rows of echomq 0.2 and earlier have no tag, and belong to every server.
+
+The server also has the tags of the optional databases that are in use (see `access.py`).
 """
 
 import hashlib
@@ -18,6 +20,7 @@ from functools import cached_property
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import OutOfMemoryError
 from echomq.connector.address import Address, parse_endpoint
 from echomq.engine.session.connections import ServerAddress
 from echomq.engine.session.runner_sync import SyncSessionRunner
@@ -25,7 +28,7 @@ from echomq.engine.session.session import SessionManager
 from echomq.errors import EchoMQError, ServerError
 from echomq.features.transactions.table import TAG_LENGTH, Scope
 from echomq.protocol.shared.calls import add_markers, get_markers
-from echomq.protocol.sizes import split_batches
+from echomq.protocol.sizes import split_batches, verdicts_or_raise
 
 USE_MARKER: Final = "outbox"
 """The set in `app.shared()` that has the tags. A member of the same name shows when a producer last used the outbox."""
@@ -58,12 +61,17 @@ def _locate(address: Address) -> str:
 
 
 class ServerTags:
-    """The tags that stand for this process's server. Thread-safe."""
+    """The tags that stand for this process's server. Thread-safe.
+
+    Attributes:
+        databases: The tags of the optional databases that are known to be in use.
+    """
 
     def __init__(self, runner: SyncSessionRunner, sessions: SessionManager) -> None:
         self._runner = runner
         self._sessions = sessions
         self._recorded = frozenset[str]()  # Never looked up again, so that they outlast a loss of the server's data.
+        self.databases = frozenset[str]()
         self._due_at: dict[tuple[str, ...], float] = {}
 
     @cached_property
@@ -72,16 +80,27 @@ class ServerTags:
         return tag_of(self._sessions.current.address)
 
     def record(self, *others: str) -> None:
-        """Record this process's tag and other markers on the server, unless that was tried recently."""
+        """Record this process's tags and other markers on the server, unless that was tried recently."""
         if (now := SYSTEM_CLOCK.monotonic()) >= self._due_at.get(others, -math.inf):
             self._due_at[others] = now + _RECORD_INTERVAL_S
-            call = add_markers(self._sessions.namespace, USE_MARKER, [self.own, *others], keep=_MAX_TAGS)
-            with suppress(EchoMQError):  # An error may only concern this key, and must not hold up any rows.
-                self._runner.send_once([call.exempt()])
+            call = add_markers(
+                self._sessions.namespace, USE_MARKER, [self.own, *self.databases, *others], keep=_MAX_TAGS
+            )
+            try:
+                verdicts_or_raise(self._runner.send_once([call.exempt()]))
+            except EchoMQError as error:  # It may only concern this key, and must not hold up any rows.
+                if error.is_transient or isinstance(error, OutOfMemoryError):
+                    self.record_soon()
 
-    def expect_data_loss(self) -> None:
-        """Have the next call of `record` reach the server, which has failed and may come back empty."""
+    def record_soon(self) -> None:
+        """Have the next call of `record` reach the server."""
         self._due_at = {}
+
+    def add_databases(self, tags: Collection[str]) -> None:
+        """Remember that optional databases are in use."""
+        if tags:
+            self.databases = self.databases.union(tags)
+            self.record_soon()
 
     def look_up(self, tags: Collection[str]) -> Collection[str]:
         """Return those tags that the server has recorded."""

@@ -4,7 +4,7 @@ Producers insert rows in the application's own transaction, where they read none
 could make a serializable transaction fail. Relays claim the rows, send them, mark them as done and delete them.
 
 `marker_id` names the row's *marker*, the key by which the server remembers that the row was sent. It consists of the
-tag of the producer's server (see `servers.py`), a hyphen, the tag of the database (see `access.py`) and random digits.
+tag of the producer's server (see `servers.py`), the tag of the database, which starts with a hyphen, and random digits.
 Before echomq 0.3, it only had random digits.
 
 Rows with the same `order_key` must arrive in the order of their ids. Before such a row is sent, it is *linked* to the
@@ -34,7 +34,6 @@ TAG_LENGTH: Final = 8
 UNRELAYED_AFTER_MS = 300_000
 """If no relay has claimed a row for this long, the row has none. Relays try each row at least once a minute."""
 
-_DATABASE_TAG_LENGTH: Final = 5
 _COLUMNS: Final = "marker_id, job_id, queue, name, order_key, data"
 _NEW_COLUMNS: Final = f"{_COLUMNS}, namespace, created_at_ms, state, due_at_ms, failures"
 _NEW_STATE: Final = "'pending', 0, 0"
@@ -48,7 +47,6 @@ _JSON_ENCODER: Final = json.Encoder(enc_hook=str.__str__)  # The hook accepts su
 _SERVER: Final = (
     f"CASE WHEN SUBSTR(marker_id, {TAG_LENGTH + 1}, 1) = '-' THEN SUBSTR(marker_id, 1, {TAG_LENGTH}) ELSE '' END"
 )
-_IN_DATABASE: Final = f"SUBSTR(marker_id, {TAG_LENGTH + 1}, {_DATABASE_TAG_LENGTH + 1}) = %s"
 _HAS_NAMESAKES: Final = f"EXISTS (SELECT 1 FROM pg_class WHERE relname = '{TABLE_NAME}' OFFSET 1)"
 _SAVEPOINT: Final = f"SAVEPOINT {TABLE_NAME}"
 # MySQL's `=` ignores case by default, but can use an index. `REPLACE` respects case in every database.
@@ -130,14 +128,13 @@ class Selection(NamedTuple):
     server: str | None = None
 
 
-def tag_of_database(name: str | None) -> str:
-    """Return the part of a marker id that names an optional database, or that says that the database is not one."""
-    return hashlib.sha256((name or "").encode(errors="replace")).hexdigest()[:_DATABASE_TAG_LENGTH]
+def tag_of_database(name: str) -> str:
+    """Return the part of a marker id that shows through which database the row was stored."""
+    return "-" + hashlib.sha256(name.encode(errors="replace")).hexdigest()[:5]
 
 
-def assign_tags(rows: Iterable[OutboxRow], server_tag: str, database_tag: str) -> None:
+def assign_tags(rows: Iterable[OutboxRow], prefix: str) -> None:
     """Replace the first digits of the marker ids of new rows."""
-    prefix = f"{server_tag}-{database_tag}"
     for row in rows:
         row.marker_id = prefix + row.marker_id[len(prefix) :]
 
@@ -150,7 +147,6 @@ class OutboxTable:
         namespace: The application's namespace.
         is_postgresql: Whether the database is PostgreSQL.
         scope: Which servers' rows to read.
-        database_tag: If set, only the rows with this tag are read.
         lock_clause: Makes a `SELECT` lock rows without waiting.
         schema: The quoted name of the schema to insert into, instead of the first on the search path.
     """
@@ -162,7 +158,6 @@ class OutboxTable:
         *,
         is_postgresql: bool,
         scope: Scope | None,
-        database_tag: str | None,
         lock_clause: str,
         schema: str | None,
     ) -> None:
@@ -170,7 +165,6 @@ class OutboxTable:
         self._namespace = namespace or ""
         self._is_postgresql = is_postgresql
         self._scope = scope or Scope()
-        self._database_tag = database_tag
         self._lock_clause = lock_clause
         self._target = TABLE_NAME if schema is None else f"{schema}.{TABLE_NAME}"
 
@@ -197,7 +191,7 @@ class OutboxTable:
             " FROM to_regclass(%s) target",  # NULL if the table is missing, and so are its privileges.
             [self._target],
         )
-        if is_read_only and is_allowed:
+        if is_read_only:
             return Obstacle.READ_ONLY
         if has_namesakes and self._target == TABLE_NAME:
             return Obstacle.AMBIGUOUS
@@ -278,6 +272,12 @@ class OutboxTable:
                 return True
         return False
 
+    def has_rows_of(self, database_tag: str) -> bool:
+        """Return whether a row has the tag of a database."""
+        has_tag = f"SUBSTR(marker_id, {TAG_LENGTH + 1}, {len(database_tag)}) = %s"
+        statement = f"SELECT 1 FROM {TABLE_NAME} WHERE {_IN_NAMESPACE} AND {has_tag} LIMIT 1"
+        return bool(self._execute(statement, [self._namespace, self._namespace, database_tag]))
+
     def claim(self, limit: int, lease_ms: int) -> list[ClaimedRow]:
         """Return the rows that are due, oldest first, and hide them from other relays for a while.
 
@@ -330,15 +330,9 @@ class OutboxTable:
         tags = self._scope.foreign
         return (f"{_SERVER} NOT IN ({_placeholders(tags)})" if tags else "1 = 1"), tags
 
-    def _in_application(self) -> tuple[str, list[str]]:
-        """Return the condition for the rows of this namespace and database, of any server, and its values."""
-        if self._database_tag is None:
-            return _IN_NAMESPACE, [self._namespace, self._namespace]
-        return f"{_IN_NAMESPACE} AND {_IN_DATABASE}", [self._namespace, self._namespace, f"-{self._database_tag}"]
-
     def _in_scope(self) -> tuple[str, list[str]]:
-        (in_application, values), (is_own, tags) = self._in_application(), self._is_own()
-        return f"{in_application} AND {is_own}", [*values, *tags]
+        is_own, tags = self._is_own()
+        return f"{_IN_NAMESPACE} AND {is_own}", [self._namespace, self._namespace, *tags]
 
     def mark_done(self, rows: Sequence[ClaimedRow]) -> None:
         """Keep rows from being sent again."""
@@ -376,21 +370,19 @@ class OutboxTable:
 
     def pending(self, limit: int, *, failed_only: bool) -> list[ListedRow]:
         """Return the oldest pending rows, of any server."""
-        in_application, values = self._in_application()
         found = self._execute(
             f"SELECT job_id, queue, name, created_at_ms, failures, error, {_SERVER} FROM {TABLE_NAME} WHERE"
-            f" {in_application} AND state = '{RowState.PENDING}' AND failures >= %s ORDER BY id LIMIT {limit}",
-            [*values, int(failed_only)],
+            f" {_IN_NAMESPACE} AND state = '{RowState.PENDING}' AND failures >= %s ORDER BY id LIMIT {limit}",
+            [self._namespace, self._namespace, int(failed_only)],
         )
         return [ListedRow(*row) for row in found]
 
     def unclaimed_for_ms(self, server_tag: str) -> int:
         """Return the age of the oldest row with a tag that no relay has read, or 0 if there is none."""
-        in_application, values = self._in_application()
         found = self._execute(
-            f"SELECT created_at_ms FROM {TABLE_NAME} WHERE due_at_ms = 0 AND {in_application} AND {_SERVER} = %s"
+            f"SELECT created_at_ms FROM {TABLE_NAME} WHERE due_at_ms = 0 AND {_IN_NAMESPACE} AND {_SERVER} = %s"
             " ORDER BY due_at_ms, id LIMIT 1",
-            [*values, server_tag],
+            [self._namespace, self._namespace, server_tag],
         )
         return SYSTEM_CLOCK.unix_ms() - int(found[0][0]) if found else 0
 
@@ -407,10 +399,11 @@ class OutboxTable:
         )
 
     def _count_unrelayed(self) -> dict[str, int]:
-        (in_application, values), (is_own, tags) = self._in_application(), self._is_own()
+        is_own, tags = self._is_own()
         before_ms = SYSTEM_CLOCK.unix_ms() - UNRELAYED_AFTER_MS
-        condition = f"{in_application} AND NOT {is_own} AND created_at_ms <= %s AND due_at_ms <= %s"
-        return {tag: count for tag, count, _, _ in self._summarize(condition, [*values, *tags, before_ms, before_ms])}
+        condition = f"{_IN_NAMESPACE} AND NOT {is_own} AND created_at_ms <= %s AND due_at_ms <= %s"
+        values = [self._namespace, self._namespace, *tags, before_ms, before_ms]
+        return {tag: count for tag, count, _, _ in self._summarize(condition, values)}
 
     def _summarize(self, condition: str, values: Sequence[Any]) -> Sequence[Sequence[Any]]:
         """Return each tag with its pending and its failed rows, and the time of its oldest row that has not failed."""

@@ -7,6 +7,7 @@ so each table is polled about once a second, and continuously while it has a bac
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import threading
 from collections import Counter
@@ -25,6 +26,7 @@ from echomq.features.transactions.table import OutboxStatus
 POLL_INTERVAL_S = 1.0
 
 _STATUS_INTERVAL_S: Final = 5.0
+_PROBE_INTERVALS_S: Final = (15, 60, 600)  # The last is long enough for a serverless database to sleep.
 _START_TIMEOUT_S: Final = 2.0
 _STOP_TIMEOUT_S: Final = 1.0
 _MAX_UNRELAYED_SERVERS: Final = 10
@@ -80,6 +82,8 @@ class _RelayThread(threading.Thread):
         self._status: OutboxStatus | None = None
         self._read_at = SYSTEM_CLOCK.monotonic()
         self._log_throttle = LogThrottle()
+        self._probe_at = 0.0
+        self._probe_intervals_s = itertools.chain(_PROBE_INTERVALS_S, itertools.repeat(_PROBE_INTERVALS_S[-1]))
         self._unrelayed: set[str] = set()
 
     def status(self) -> OutboxStatus | None:
@@ -105,7 +109,7 @@ class _RelayThread(threading.Thread):
         """Relay a batch, and return whether to continue at once."""
         has_more = False
         try:
-            if not self._relay.is_in_use():
+            if not self._relay.is_in_use and not self._find_use():
                 return False
             with self._tolerating_server_errors():
                 has_more = self._relay.step()
@@ -122,6 +126,12 @@ class _RelayThread(threading.Thread):
                 self._relay.close()
             return False
         return has_more
+
+    def _find_use(self) -> bool:
+        """Ask the server, and at growing intervals the database, in case the server has lost what it knew."""
+        if is_due := SYSTEM_CLOCK.monotonic() >= self._probe_at:
+            self._probe_at = SYSTEM_CLOCK.monotonic() + next(self._probe_intervals_s)
+        return self._relay.find_use(asks_server=True) or (is_due and self._relay.find_use(asks_server=False))
 
     @contextlib.contextmanager
     def _tolerating_server_errors(self) -> Iterator[None]:

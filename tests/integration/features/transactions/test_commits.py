@@ -233,7 +233,11 @@ def test_large_commit_does_not_look_like_an_outage(
     with shop.transaction():
         shop.ship.enqueue_many([(number,) for number in range(40_000)])
 
-    assert (max(sizes), shop.app.inspector().backlog("default").pending, caplog.text) == (1000, 40_000, "")
+    assert (max(sizes), shop.app.inspector().backlog("default").pending, caplog.text) == (
+        producer._BATCH_SIZE,
+        40_000,
+        "",
+    )
 
 
 @sqlite_only

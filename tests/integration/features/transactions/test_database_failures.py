@@ -17,7 +17,7 @@ from echomq.app import state_of
 from echomq.errors import ConnectionFailedError
 from echomq.features.transactions import access
 from echomq.features.transactions.producer import OutboxProducer
-from echomq.protocol import Cancelled
+from echomq.protocol import Cancelled, Gone
 from tests.integration.features.transactions.shop import Shop, only_on, sqlite_only
 
 
@@ -47,14 +47,18 @@ async def test_debounced_jobs_share_one_connection(shop: Shop) -> None:
 
 
 @only_on("postgresql")
-def test_connection_that_the_database_has_closed_is_replaced(shop: Shop) -> None:
+@pytest.mark.parametrize("is_server_down", [False, True])
+def test_connection_that_the_database_has_closed_is_replaced(shop: Shop, is_server_down: bool) -> None:
     opened, ordered = record_connections(shop), shop.add_ordered_task()
     ordered.enqueue(1)
     with shop.engine.connect() as connection:
         connection.execute(sa.select(sa.func.pg_terminate_backend(opened[0].info.backend_pid, 60_000)))
 
-    ordered.enqueue(2)
+    with mock.patch.object(OutboxProducer, "_is_paused", return_value=is_server_down):
+        (shop.ship if is_server_down else ordered).enqueue(2)
 
+    assert len(shop.rows()) == is_server_down
+    shop.relay()
     assert shop.complete_jobs() == [1, 2]
 
 
@@ -67,7 +71,7 @@ def test_calls_that_are_safe_without_the_database_are_made(shop: Shop) -> None:
     )
 
     with database_down(shop):
-        assert job.cancel() == Cancelled(job.job_id)
+        assert (job.cancel(), job.cancel()) == (Cancelled(job.job_id), Gone(job.job_id))
         assert shop.ship.handle(elsewhere.job_id).cancel() == Cancelled(elsewhere.job_id)
         assert (workflow.cancel(), job.status().state) == (True, "cancelled")
         shop.ship.enqueue(4)

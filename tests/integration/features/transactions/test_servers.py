@@ -170,6 +170,26 @@ def test_rows_of_an_unknown_address_arrive_once_its_producer_reaches_the_server(
     assert (sorted(shop.complete_jobs()), shop.rows()) == ([1, 2], [])
 
 
+@sqlite_only
+def test_address_is_recorded_as_soon_as_a_full_server_has_room(
+    shop: Shop, open_shop: OpenShop, server: RealServer, alias: Alias
+) -> None:
+    alias.enable()
+    (web := open_shop(alias.url)).app.open()
+    server.execute("CONFIG", "SET", "maxmemory", "1")
+    try:
+        with web.transaction():
+            web.ship.enqueue(1)
+    finally:
+        server.execute("CONFIG", "SET", "maxmemory", "0")
+    with web.transaction():
+        web.ship.enqueue(2)
+
+    shop.relay()
+
+    assert (sorted(shop.complete_jobs()), shop.rows()) == ([1, 2], [])
+
+
 @pytest.mark.parametrize(
     ("first", "second", "is_same"),
     [
