@@ -1,0 +1,48 @@
+"""A transaction that commits without the outbox commits with it, and the jobs are exactly those that were committed.
+
+`--explore` draws new seeds. `ECHOMQ_TEST_SEEDS=100:400` runs a range of seeds, and `ECHOMQ_TEST_SEEDS=7` only one.
+"""
+
+import os
+import random
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+
+from tests.support.servers import RealServer
+
+PROGRAM = "tests.integration.features.transactions.differential.compare"
+# The last two add rare cases on MariaDB: the order of jobs at REPEATABLE READ, and a commit after the error 1020.
+SEEDS = (*range(11), 35, 40)
+
+
+@pytest.fixture
+def seeds(request: pytest.FixtureRequest) -> Sequence[int]:
+    if chosen := os.environ.get("ECHOMQ_TEST_SEEDS"):
+        start, _, stop = chosen.partition(":")
+        return range(int(start), int(stop or int(start) + 1))
+    return random.sample(range(10**9), len(SEEDS)) if request.config.getoption("--explore") else SEEDS
+
+
+@pytest.mark.parametrize("framework", ["django", "sqlalchemy"])
+@pytest.mark.parametrize(
+    "database",
+    [
+        pytest.param("sqlite", marks=pytest.mark.slow),
+        pytest.param("postgresql", marks=pytest.mark.postgres),
+        pytest.param("mariadb", marks=pytest.mark.mariadb),
+    ],
+    indirect=True,
+)
+def test_outbox_changes_no_commit_and_jobs_follow_the_data(
+    framework: str, database: sa.URL, server: RealServer, seeds: Sequence[int]
+) -> None:
+    command = [sys.executable, "-m", PROGRAM, framework, str(database), server.unix_path, *map(str, seeds)]
+
+    result = subprocess.run(command, cwd=Path(__file__).parents[5], capture_output=True, text=True, check=False)
+
+    assert result.returncode == 0, result.stdout + result.stderr
