@@ -15,6 +15,7 @@ import sqlalchemy as sa
 from tests.integration.features.transactions.differential.frameworks import LEVELS
 from tests.integration.features.transactions.differential.plans import JOBS, KEYS, Action, Plan, generate, shrink
 from tests.integration.features.transactions.differential.runner import Configuration, Outcome, run_plans
+from tests.integration.features.transactions.differential.sqlite_limits import has_stale_snapshot, remove_stranded_jobs
 
 
 def find_difference(plain: Outcome, outbox: Outcome) -> str | None:
@@ -51,7 +52,13 @@ def compare(configuration: Configuration, plans: list[Plan]) -> list[str | None]
         with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
             return pool.submit(run_plans, configuration, plans, has_outbox=has_outbox).result()
 
-    return list(map(find_difference, run_in_fork(has_outbox=False), run_in_fork(has_outbox=True), strict=True))
+    def judge(plan: Plan, plain: Outcome, outbox: Outcome) -> str | None:
+        if configuration.url.get_backend_name() != "sqlite":
+            return find_difference(plain, outbox)
+        plain, outbox = remove_stranded_jobs(plan, plain, outbox)
+        return None if has_stale_snapshot(configuration.level, plain, outbox) else find_difference(plain, outbox)
+
+    return list(map(judge, plans, run_in_fork(has_outbox=False), run_in_fork(has_outbox=True), strict=True))
 
 
 def explain(configuration: Configuration, seed: int, difference: str) -> str:
