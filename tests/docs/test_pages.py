@@ -39,7 +39,7 @@ MANUAL = {
     "testing": 1300,
     "django": 1400,
     "frameworks": 1100,
-    "transactions": 1650,
+    "transactions": 1700,
     "celery": 2200,
     "porting": 2000,
     "workers": 2800,

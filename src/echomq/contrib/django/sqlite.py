@@ -35,15 +35,12 @@ class _Wrapper:
 
     def __init__(self) -> None:
         self.changes_at_begin = 0
-        self.has_written = False
 
     def __call__(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:  # noqa: FBT001
         """Run a statement."""
         driver = context["connection"].connection
         if sql in ("BEGIN", "BEGIN DEFERRED"):
-            self.changes_at_begin, self.has_written = driver.total_changes, False
-        elif not self.has_written:
-            self.has_written = is_write(str(sql))
+            self.changes_at_begin = driver.total_changes
         run = partial(execute, sql, params, many, context)
         return run() if many else _repeat_while_locked(run, driver, _REPEAT_FOR_S)  # `params` may be an iterator.
 
@@ -51,12 +48,11 @@ class _Wrapper:
 def lock_for_rows(connection: BaseDatabaseWrapper) -> bool:
     """Return whether a transaction that is about to commit can insert rows without making another one fail.
 
-    A deferred transaction that has written nothing is ended here, and replaced by one that has the write lock.
+    A deferred transaction that has changed no row is ended here, and replaced by one that has the write lock.
     """
     driver = connection.connection
     wrapper = next((each for each in connection.execute_wrappers if isinstance(each, _Wrapper)), None)
-    # The driver's count includes the writes that have gone around Django.
-    if wrapper is None or wrapper.has_written or wrapper.changes_at_begin != driver.total_changes:
+    if wrapper is None or wrapper.changes_at_begin != driver.total_changes:
         return True
     try:
         with connection.wrap_database_errors:
@@ -64,7 +60,6 @@ def lock_for_rows(connection: BaseDatabaseWrapper) -> bool:
             _begin_alone(driver, _REPEAT_FOR_S)
     except OperationalError:  # The database is in use, or read-only.
         return False
-    wrapper.has_written = True
     return True
 
 

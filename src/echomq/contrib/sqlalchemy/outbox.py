@@ -8,7 +8,7 @@ with the Django integration. This module only supplies the schema and runs the s
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
@@ -63,6 +63,22 @@ def execute(connection: sa.Connection, statement: str, values: Sequence[Any]) ->
     """Run a statement that has `%s` placeholders, and return its rows, if any."""
     result = connection.execute(_to_text(statement), {f"p{index}": value for index, value in enumerate(values)})
     return result.all() if result.returns_rows else []
+
+
+def lock_sqlite(connection: sa.Connection) -> bool:
+    """Replace a transaction that has changed no row with one that has SQLite's exclusive lock, if that can be had.
+
+    After an insert, the commit would need that lock, and fail without it.
+    """
+    if had_begun := cast("Any", connection.connection.driver_connection).in_transaction:
+        execute(connection, "COMMIT", [])
+    try:
+        execute(connection, "BEGIN EXCLUSIVE", [])
+    except sa.exc.OperationalError:  # The database is in use, or read-only.
+        if had_begun:
+            execute(connection, "BEGIN", [])
+        return False
+    return True
 
 
 @lru_cache(maxsize=64)

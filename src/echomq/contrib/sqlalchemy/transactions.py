@@ -26,16 +26,16 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from sqlalchemy import Connection, Engine, Transaction, event
 from sqlalchemy.engine import ExceptionContext
-from sqlalchemy.exc import DBAPIError, UnboundExecutionError
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError, UnboundExecutionError
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, SessionTransactionOrigin
 from sqlalchemy.util import await_only
 
 from echomq._stopping.interrupts import block_if_exiting, protect_commits, shielded
 from echomq._utils.event_loop import run_in_thread, running_task
 from echomq.app import EchoMQ, state_of
-from echomq.contrib.sqlalchemy.outbox import EngineDatabase, execute
+from echomq.contrib.sqlalchemy.outbox import EngineDatabase, execute, lock_sqlite
 from echomq.engine.tasks.context import CURRENT_JOB
-from echomq.features.transactions.database import has_rolled_back, is_aborted
+from echomq.features.transactions.database import describe_error, has_rolled_back, is_aborted
 from echomq.features.transactions.selection import is_write, report_rollback
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class Tracked(ABC):
         self.has_written = False
         self.has_locked = False
         self.sends: list[_Send] = []
-        self._savepoints: list[int] = []  # For each open savepoint, the length of `sends` when it began.
+        self._savepoints: list[int | None] = []  # For each open savepoint, the length of `sends` when it began.
         self._stored = 0  # How many of `sends` have been through `store`, which can run more than once.
         self._committing_job: ActiveJob | None = None
         self._tasks = WeakSet[asyncio.Task[Any]]()
@@ -137,6 +137,10 @@ class Tracked(ABC):
     @abstractmethod
     def _connect(self, binding: Binding) -> Connection: ...
 
+    @abstractmethod
+    def _ends_unchanged(self, connection: Connection) -> bool:
+        """Return whether the commit ends an SQLite transaction that has changed no row."""
+
     def record_use(self) -> None:
         """Add this transaction to those that the calling thread or asyncio task has used."""
         if (task := _calling_task()) is not None and task not in self._tasks:
@@ -157,7 +161,7 @@ class Tracked(ABC):
     def end_savepoint(self, *, is_released: bool) -> None:
         """Keep or drop the calls of the innermost savepoint."""
         start = self._savepoints.pop()
-        if not is_released:
+        if not is_released and start is not None:
             del self.sends[start:]
 
     def discard(self, connection: Connection) -> None:
@@ -167,7 +171,10 @@ class Tracked(ABC):
             report_rollback()
             self.sends = list(compress(self.sends, is_kept))
             self._stored = sum(is_kept[: self._stored])
-            self._savepoints = [sum(is_kept[:start]) for start in self._savepoints]
+            self._savepoints = [start and sum(is_kept[:start]) for start in self._savepoints]
+        if [*self._used_connections()] == [connection]:
+            # The savepoints are gone too, so ending them fails, and undoes nothing that has happened since.
+            self._savepoints = [None] * len(self._savepoints)
 
     def store(self) -> None:
         """Insert the rows of the outbox. The transaction is about to commit."""
@@ -184,7 +191,15 @@ class Tracked(ABC):
         for binding in dict.fromkeys(send.binding for send in sends):
             if binding.has_outbox and (producer := state_of(binding.app).backend.get_outbox()) is not None:
                 functions = [send.function for send in sends if send.binding == binding]
-                producer.store(functions, partial(execute, self._connect(binding)), EngineDatabase(binding.engine))
+                try:
+                    connection = self._connect(binding)
+                except SQLAlchemyError as error:  # A session that has only enqueued jobs commits without a connection.
+                    producer.bypass(functions, describe_error(error))
+                    continue
+                if not self._ends_unchanged(connection) or lock_sqlite(connection):
+                    producer.store(functions, partial(execute, connection), EngineDatabase(binding.engine))
+                else:
+                    producer.bypass(functions, None)
 
     def end(self, *, is_committed: bool) -> None:
         """Send the waiting calls after a commit, or drop them after a rollback."""
@@ -198,6 +213,12 @@ class Tracked(ABC):
                 await_only(run_in_thread(send_all, defer_cancel=True))
             else:
                 send_all()
+
+
+def _count_changes(connection: Connection) -> int | None:
+    """Return how many rows an SQLite connection has ever changed, or None for other databases."""
+    is_sqlite = connection.dialect.name == "sqlite"
+    return getattr(connection.connection.driver_connection, "total_changes", None) if is_sqlite else None
 
 
 def _send_all(sends: Sequence[Callable[[], None]]) -> None:
@@ -230,6 +251,7 @@ class _OfConnection(Tracked):
         self.session: Callable[[], _OfSession | None] | None = None
         self.has_begun = False
         self._connection = ref(connection)
+        self._changes_at_begin = _count_changes(connection)
 
     @property
     def owner(self) -> Tracked:
@@ -254,6 +276,9 @@ class _OfConnection(Tracked):
 
     def _connect(self, _binding: Binding) -> Connection:
         return cast("Connection", self._connection())
+
+    def _ends_unchanged(self, connection: Connection) -> bool:
+        return self._changes_at_begin is not None and self._changes_at_begin == _count_changes(connection)
 
     def commit(self, connection: Connection) -> None:
         """Commit through the driver, and then send the calls.
@@ -323,6 +348,10 @@ class _OfSession(Tracked):
             return connection
         binds = [*self.binds(), binding.engine]
         return self._session.connection(bind_arguments={"bind": next(filter(binding.owns, binds))})
+
+    def _ends_unchanged(self, connection: Connection) -> bool:
+        own = self.connections.get(connection)  # If the session is bound to it, its transaction may go on.
+        return own is not None and self._session.bind is not connection and own._ends_unchanged(connection)  # noqa: SLF001
 
     def before_commit(self) -> None:
         self.record_use()

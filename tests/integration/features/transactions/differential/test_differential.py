@@ -16,8 +16,8 @@ import sqlalchemy as sa
 from tests.support.servers import RealServer
 
 PROGRAM = "tests.integration.features.transactions.differential.compare"
-# The last two add rare cases on MariaDB: the order of jobs at REPEATABLE READ, and a commit after the error 1020.
-SEEDS = (*range(11), 35, 40)
+# The last add rare cases: the order at REPEATABLE READ and the error 1020 on MariaDB, and SQLite's locks at the commit.
+SEEDS = (*range(11), 35, 40, 53, 42, 48, 101)
 
 
 @pytest.fixture
