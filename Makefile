@@ -71,7 +71,8 @@ export PYTHONHASHSEED ?= 1
 ifdef HF_HUB_ETAG_TIMEOUT
 export HF_HUB_ETAG_TIMEOUT := $(shell echo $$(( $(HF_HUB_ETAG_TIMEOUT) < 86400 ? $(HF_HUB_ETAG_TIMEOUT) : 86400 )))
 endif
-CORES := $(shell getconf _NPROCESSORS_ONLN)
+# nproc counts the cores that this process may use, unless OpenMP's variables override it. macOS has no nproc.
+CORES := $(shell OMP_NUM_THREADS= OMP_THREAD_LIMIT= nproc 2> /dev/null || getconf _NPROCESSORS_ONLN)
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* $(CORES))
 

@@ -32,7 +32,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--plan", type=Path, help="run the plan in this file instead of seeds")
     parser.add_argument("--programs", action="store_true", help="make every seed one of durable programs")
     parser.add_argument("--failovers", action="store_true", help="make every seed one of failovers that undo writes")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="how many processes to use")
+    parser.add_argument("--jobs", type=int, default=os.process_cpu_count(), help="how many processes to use")
     parser.add_argument("-x", "--exitfirst", action="store_true", help="stop at the first failure")
     parser.add_argument("--shrink", type=int, default=1, metavar="N", help="shrink the first N failures (default: 1)")
     parser.add_argument("--trace", action="count", default=0, help="print the history; twice, also each script call")
