@@ -506,6 +506,7 @@ async def test_import_that_hangs_fails_the_attempt(monkeypatch: pytest.MonkeyPat
 @pytest.mark.slow
 async def test_fetch_limit_leaves_jobs_to_other_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_pool, "_FETCH_PAUSE_S", 0.01)
+    monkeypatch.setattr(process_pool.ProcessPool, "maintain", mock.AsyncMock())  # It notifies listeners every second.
     request = request_for(cpu_tasks.pid)
     assert request.load is not None
     async with open_pool(10) as pool:
