@@ -3,7 +3,6 @@
 import gc
 import itertools
 import sys
-from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -23,6 +22,7 @@ from tests.support.connection import RawConnection  # noqa: E402
 from tests.support.features import server_version, skip_reason  # noqa: E402
 from tests.support.randomness import configure_randomness  # noqa: E402
 from tests.support.script_flusher import ScriptFlusher  # noqa: E402
+from tests.support.selection import REPEAT, Selection  # noqa: E402
 from tests.support.servers import RealServer, built_module, valkey_server  # noqa: E402
 from tests.support.subprocesses import restore_default_signals  # noqa: E402
 
@@ -36,6 +36,7 @@ _numbers = itertools.count()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--extended", action="store_true", help="also run extended tests and all sampled parameter sets")
+    parser.addoption("--one-in", type=int, default=1, metavar="N", help="run one in N tests of each file")
     parser.addoption("--explore", action="store_true", help="draw new examples and a new test order")
     for marker, program in _PROGRAMS.items():
         parser.addoption(f"--{marker}", action="store_true", help=f"also run the tests that need {program}")
@@ -51,6 +52,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     restore_default_signals()
     config.pluginmanager.import_plugin("tests.support.tiers")
+    config.pluginmanager.register(Selection(config))
     if hz := config.getoption("--script-flush-hz"):
         config.pluginmanager.register(ScriptFlusher(hz))
     for marker in (
@@ -58,7 +60,7 @@ def pytest_configure(config: pytest.Config) -> None:
         "extended: run only with --extended",
         "keeps_scripts: depends on the order of pipelined calls, which resending one after NOSCRIPT changes",
         *(f"{marker}: run only with --{marker}" for marker in _PROGRAMS),
-        "sample(count): without --extended, run only this many parameter sets per implementation",
+        "sample(count, one_in): without --extended, run only this many cases per implementation, or this share",
     ):
         config.addinivalue_line("markers", marker)
     configure_randomness(config)
@@ -68,22 +70,8 @@ def pytest_report_header() -> str:
     return f"server: {server_version()}"
 
 
-def _extended_only(items: list[pytest.Item]) -> set[pytest.Item]:
-    """Return the tests that the default run leaves out. The choice is the same in every run."""
-    excluded: set[pytest.Item] = set()
-    groups: dict[tuple[str, object, int], list[pytest.Item]] = defaultdict(list)
-    for item in sorted(items, key=lambda item: item.nodeid):
-        if item.get_closest_marker("extended"):
-            excluded.add(item)
-        elif (mark := item.get_closest_marker("sample")) and hasattr(item, "callspec"):
-            groups[item.nodeid.partition("[")[0], item.callspec.params.get("body"), mark.args[0]].append(item)
-    for (_, _, count), group in groups.items():
-        excluded |= set(group) - {group[index * len(group) // count] for index in range(count)}
-    return excluded
-
-
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    excluded = set() if config.getoption("--extended") else _extended_only(items)
+    excluded: set[pytest.Item] = set()
     for marker in _PROGRAMS:
         if not config.getoption(f"--{marker}"):
             excluded |= {item for item in items if item.get_closest_marker(marker)}
@@ -164,7 +152,7 @@ def keys() -> QueueKeys:
     return QueueKeys(f"q{next(_numbers)}")
 
 
-@pytest.fixture(params=[pytest.param(name, marks=() if name == "lua" else pytest.mark.slow) for name in BODIES])
+@pytest.fixture(params=[pytest.param(name, marks=() if name == "lua" else REPEAT) for name in BODIES])
 def body(request: pytest.FixtureRequest) -> Iterator[Body]:
     """Each implementation of the transitions (Lua on a server, C, and Lua in memory), with an empty database."""
     servers = [partial(request.getfixturevalue, name) for name in ("real_server", "module_server")]

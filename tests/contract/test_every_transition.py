@@ -67,6 +67,7 @@ UNNAMED = (
 
 @all_samples
 @pytest.mark.slow
+@pytest.mark.sample(one_in=1)
 def test_corrupt_key_fails_the_call_before_its_first_write(case: Case, sample: Sample) -> None:
     """Give each key that the call may touch the wrong type, one at a time.
 
@@ -183,7 +184,7 @@ def test_declared_key_of_wrong_type_is_never_overwritten(case: Case, sample: Sam
 
 
 @all_samples
-@pytest.mark.slow
+@pytest.mark.sample(one_in=1)  # Every sampled run then covers every transition.
 def test_idempotent_transitions_are_safe_to_repeat(case: Case, sample: Sample) -> None:
     seed, call = sample.build(case)
     _, once = run_sample(case, seed, call)

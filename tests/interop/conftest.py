@@ -9,10 +9,11 @@ from tests.interop.foreign_client import ForeignClient
 from tests.support.case import Case
 from tests.support.lua_body import LuaBody
 from tests.support.module_body import ModuleBody
+from tests.support.selection import REPEAT
 from tests.support.servers import RealServer
 
 
-@pytest.fixture(params=["lua", pytest.param("module", marks=pytest.mark.slow)])
+@pytest.fixture(params=["lua", pytest.param("module", marks=REPEAT)])
 def echo(request: pytest.FixtureRequest, keys: QueueKeys) -> Iterator[Case]:
     """The echomq side, using the Lua scripts or the C module."""
     server: RealServer = request.getfixturevalue("real_server" if request.param == "lua" else "module_server")

@@ -1,4 +1,4 @@
-"""The suite repeats its random choices, flushes scripts, and covers every extra on its lowest versions."""
+"""The suite repeats its random choices, samples, flushes scripts, and covers every extra on its lowest versions."""
 
 import re
 import subprocess
@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.bodies import BODIES
 from tests.support.servers import RealServer
 from tests.support.subprocesses import wait_until
 
@@ -24,6 +25,22 @@ def test_example(number):
 @pytest.mark.parametrize("index", range(20))
 def test_seed(index):
     print(f"<order {index}> <random {random.random()}>")
+"""
+SAMPLED_TESTS = """
+import pytest
+
+@pytest.mark.parametrize("number", range(100))
+@pytest.mark.sample(3)
+def test_product(number): ...
+
+@pytest.mark.parametrize("number", range(100))
+def test_repeated(body, number): ...
+
+@pytest.mark.sample(one_in=1)
+def test_exempt(body): ...
+
+@pytest.mark.extended
+def test_rare(): ...
 """
 
 
@@ -45,6 +62,34 @@ def test_only_an_exploring_run_draws_new_values(tmp_path: Path) -> None:
     fixed = run()
     assert run() == fixed
     assert all(new != old for new, old in zip(run("--explore"), fixed, strict=True))
+
+
+@pytest.mark.slow
+def test_samples_keep_each_file_and_the_extended_run_has_every_case(tmp_path: Path) -> None:
+    (tmp_path / "test_sampled.py").write_text(SAMPLED_TESTS)
+    (tmp_path / "test_small.py").write_text("def test_alone(): ...")
+
+    def collect(*options: str) -> set[str]:
+        command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-o", f"pythonpath={ROOT}"]
+        output = subprocess.check_output([*command, "-p", "tests.conftest", *options], cwd=tmp_path, text=True)
+        return set(re.findall(r"::test_(.*)", output))
+
+    repeated = {body: {f"repeated[{body}-{number}]" for number in range(100)} for body in BODIES}
+    always = {"alone", *(f"exempt[{body}]" for body in BODIES)}
+    product = {f"product[{number}]" for number in range(100)}
+    assert collect("--extended", "--one-in", "4") == always.union({"rare"}, product, *repeated.values())
+
+    default = collect()
+    assert default >= always | repeated["lua"]
+    assert "rare" not in default
+    assert len(default & product) == 3
+    assert 10 < len(default & repeated["module"]) < 40
+    assert collect("-m", "not slow") == {name for name in default if not re.search("module|memory", name)}
+
+    sampled = collect("--one-in", "4")
+    assert sampled >= always
+    assert 10 < len(sampled & repeated["lua"]) < 40
+    assert collect("test_sampled.py::test_repeated") == set().union(*repeated.values())
 
 
 def test_scripts_are_flushed_on_shared_and_private_servers(request: pytest.FixtureRequest, server: RealServer) -> None:

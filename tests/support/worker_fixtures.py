@@ -1,4 +1,4 @@
-"""Fixtures shared by the worker integration and fault tests. Each test runs with and without the native module."""
+"""Fixtures shared by the worker integration and fault tests. Each test is repeated with the native module."""
 
 import itertools
 from collections.abc import AsyncIterator, Iterator
@@ -9,6 +9,7 @@ from echomq import EchoMQ
 from echomq.connector.aio import long_poll
 from echomq.engine.worker import consumer, consumer_set
 from echomq.wiring import declarations
+from tests.support.selection import REPEAT
 from tests.support.server_probe import ServerProbe, open_probe
 from tests.support.servers import RealServer, built_module, valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S
@@ -18,7 +19,7 @@ __all__ = ["app", "long_shutdown_timeouts", "probe", "queue", "server", "server_
 _queue_numbers = itertools.count()
 
 
-@pytest.fixture(scope="session", params=["scripts", pytest.param("module", marks=pytest.mark.slow)])
+@pytest.fixture(scope="session", params=["scripts", pytest.param("module", marks=REPEAT)])
 def with_module(request: pytest.FixtureRequest) -> bool:
     """Whether the test's server has the native module loaded."""
     if request.param == "module" and built_module() is None:

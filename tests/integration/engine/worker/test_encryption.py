@@ -186,6 +186,7 @@ async def use_every_feature(shop: Shop) -> bytes:  # noqa: C901 - one task per f
 
 @pytest.mark.parametrize("keys", [KEYS, pytest.param("none", marks=pytest.mark.slow)], ids=["encrypted", "control"])
 @pytest.mark.smoke
+@pytest.mark.sample(one_in=1)
 async def test_no_feature_stores_or_sends_plain_data(
     keys: str, server_arguments: tuple[str, ...], tmp_path: Path
 ) -> None:

@@ -32,7 +32,6 @@ def worker(app: EchoMQ, queue: str) -> Worker:
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 async def test_cpu_task_runs_in_subprocess_and_reports_through_worker(app: EchoMQ, queue: str, worker: Worker) -> None:
     async with running_worker(worker):
         job_id = await enqueue(app, queue, samples.cpu_task, "report")
@@ -44,7 +43,6 @@ async def test_cpu_task_runs_in_subprocess_and_reports_through_worker(app: EchoM
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 async def test_subprocess_crash_fails_only_its_own_job(app: EchoMQ, queue: str, worker: Worker) -> None:
     async with running_worker(worker):
         bad = await enqueue(app, queue, samples.cpu_task, "exit")
@@ -91,7 +89,6 @@ async def test_unknown_task_count_is_shared_between_workers(app: EchoMQ, queue: 
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 async def test_checkpoint_is_available_to_next_attempt(app: EchoMQ, queue: str, worker: Worker) -> None:
     async with running_worker(worker):
         outcome = await wait_for_result(app, queue, await enqueue(app, queue, samples.cpu_task, "checkpoint"))

@@ -159,7 +159,6 @@ async def test_tick_fires_once_if_worker_is_killed_while_firing(
 
 
 @pytest.mark.slow
-@pytest.mark.sample(1)
 async def test_repeated_worker_kills_lose_or_duplicate_no_tick(server: RealServer, app: EchoMQ, queue: str) -> None:
     period_ms, kills = 10, 4
     schedules, jobs = app.aschedules(queue), app.ajobs(queue)
