@@ -21,7 +21,7 @@
 #   make test-newest-python run test-fast on Python 3.15, which it finds or installs
 #   make test-windows  run tests/windows with Python for Windows under Wine (needs x86-64 Linux and micromamba)
 #   make test-upgrade  run the last release's examples on this tree, and finish its stored work (needs the Git history)
-#   make test-all      run every test, including extended ones, with new seeds on every server version, then fuzz
+#   make test-all      run all that CI only samples, the extended tests and every chaos scenario, with new seeds (needs PostgreSQL)
 #   make test-long     run long property tests, repeated worker kills and 10,000 new simulations
 #   make simulate      check the guarantees on random deployments in virtual time (ARGS=--help)
 #   make chaos         kill, freeze, partition and reshard real deployments under load (ARGS=--help)
@@ -58,6 +58,7 @@ GENERATORS := generate_sync module_version public_api
 PYTEST := -m pytest -n auto --dist worksteal --script-flush-hz=$(FLUSH_HZ)
 # Imports the test modules without collecting their tests, so that parallel processes do not each compile them.
 COMPILE_TESTS := $(BIN)/pytest --collect-only -o python_functions= -o python_classes= --ignore tests/browser > /dev/null
+NEWEST_MAKE = python="$$(tools/find_python.sh 3.15)" && $(MAKE) VENV=build/newest-python PYTHON="$$python"
 # Named after the interpreter, so that the environment is recreated when PYTHON changes.
 CREATED := $(VENV)/created-by-$(subst /,-,$(PYTHON))
 DEV := $(VENV)/installed $(VENV)/group-dev
@@ -76,7 +77,7 @@ CORES := $(shell OMP_NUM_THREADS= OMP_THREAD_LIMIT= nproc 2> /dev/null || getcon
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* $(CORES))
 
-.PHONY: demo test test-fast test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-torch test-lowest test-newest-python test-windows test-upgrade test-all test-long simulate chaos soak fuzz coverage docs dist generate budgets bench bench-page bench-others clean help
+.PHONY: demo test test-fast test-slow lint format types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-torch test-lowest compile-tests newest-python-env test-newest-python test-windows test-upgrade test-all test-long simulate chaos soak fuzz coverage docs dist generate budgets bench bench-page bench-others clean help
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -92,6 +93,10 @@ test:
 # The fast tests rarely wait, and each pytest process has to collect them all, so there are fewer processes.
 test-fast: $(DEV)
 	$(BIN)/python $(PYTEST) --maxprocesses $$(( $(CORES) * 3 / 2 )) --ignore tests/browser -m "not slow or smoke" $(ARGS)
+
+# pytest exits with 5 when it has collected no test.
+compile-tests: $(DEV)
+	$(COMPILE_TESTS) || [ $$? -eq 5 ]
 
 test-slow: $(SLOW)
 	$(BIN)/python $(PYTEST) -m "slow and not smoke" $(ARGS)
@@ -118,9 +123,9 @@ pytest: $(EDITING)
 test-servers: $(DEV)
 	$(BIN)/python -m tools.server_matrix $(ARGS)
 
-# One browser per core: unlike the other tests, these rarely wait.
+# A browser needs more CPU time than the other tests, so there are fewer processes.
 test-browser: $(DEV) $(VENV)/group-docs
-	PYTEST_XDIST_AUTO_NUM_WORKERS=$(CORES) $(BIN)/python $(PYTEST) --browser --postgres tests/browser $(ARGS)
+	$(BIN)/python $(PYTEST) --maxprocesses $$(( $(CORES) * 3 / 2 )) --browser --postgres tests/browser $(ARGS)
 
 test-postgres: $(DEV)
 	$(BIN)/python $(PYTEST) --postgres -m postgres tests/integration/django tests/docs/test_saas_example.py $(ARGS)
@@ -160,10 +165,13 @@ test-lowest: $(BIN)/uv
 	$(BIN)/uv pip install --quiet --python build/lowest --requirements build/lowest/requirements.txt --group lowest \
 		--reinstall-package echomq .
 	grep ^tests/ tests/lowest.txt > build/lowest/tests.txt
-	build/lowest/bin/python $(PYTEST) -W ignore::DeprecationWarning @build/lowest/tests.txt $(ARGS)
+	build/lowest/bin/python $(PYTEST) --maxprocesses $(CORES) -W ignore::DeprecationWarning @build/lowest/tests.txt $(ARGS)
 
-test-newest-python:
-	python="$$(tools/find_python.sh 3.15)" && $(MAKE) test-fast VENV=build/newest-python PYTHON="$$python"
+newest-python-env:
+	$(NEWEST_MAKE) compile-tests
+
+test-newest-python: newest-python-env
+	$(NEWEST_MAKE) test-fast
 
 # Only wheels are accepted, because few Windows machines have a compiler.
 test-windows: $(VENV)/installed $(WINDOWS)/created
@@ -182,7 +190,9 @@ test-upgrade: $(SLOW)
 # After fixing such a fault, replay the same batch by passing its first seed, as in START=278528399.
 test-all:
 	$(MAKE) simulate ARGS="--seeds 2000 $(if $(START),--start $(START))"
-	$(MAKE) test types test-slow test-servers test-torch fuzz ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
+	$(MAKE) test types test-slow test-newest-python test-servers test-django6 test-torch fuzz \
+		ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
+	$(MAKE) chaos ARGS=
 
 simulate: $(DEV)
 	@$(BIN)/python -m tests.simulator $(ARGS)

@@ -83,7 +83,7 @@ jobs:
           fetch-depth: 0 # `make test-upgrade` takes the last release from the history.
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
         with:
-          python-version: "3.15" # .ci/run repeats the fast tests on the newest version.
+          python-version: "3.15" # .ci/run repeats a sample of the fast tests on the newest version.
       - run: .ci/run
       - if: failure()
         uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0

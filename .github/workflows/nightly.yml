@@ -35,7 +35,10 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-      - run: apt-get update && apt-get install --yes --no-install-recommends npm clang libclang-rt-dev
+      - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
+        with:
+          python-version: "3.15" # `make test-all` repeats the fast tests on the newest version.
+      - run: apt-get update && apt-get install --yes --no-install-recommends npm clang libclang-rt-dev postgresql
       - run: make ${{ matrix.target }}
       - if: failure()
         uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
