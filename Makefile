@@ -165,7 +165,7 @@ test-lowest: $(BIN)/uv
 	$(BIN)/uv pip install --quiet --python build/lowest --requirements build/lowest/requirements.txt --group lowest \
 		--reinstall-package echomq .
 	grep ^tests/ tests/lowest.txt > build/lowest/tests.txt
-	build/lowest/bin/python $(PYTEST) --maxprocesses $(CORES) -W ignore::DeprecationWarning @build/lowest/tests.txt $(ARGS)
+	build/lowest/bin/python $(PYTEST) -W ignore::DeprecationWarning @build/lowest/tests.txt $(ARGS)
 
 newest-python-env:
 	$(NEWEST_MAKE) compile-tests
@@ -192,7 +192,7 @@ test-all:
 	$(MAKE) simulate ARGS="--seeds 2000 $(if $(START),--start $(START))"
 	$(MAKE) test types test-slow test-newest-python test-servers test-django6 test-torch fuzz \
 		ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
-	$(MAKE) chaos ARGS=
+	$(MAKE) test-lowest chaos ARGS=
 
 simulate: $(DEV)
 	@$(BIN)/python -m tests.simulator $(ARGS)
