@@ -193,6 +193,7 @@ test-all:
 	$(MAKE) test types test-slow test-newest-python test-servers test-django6 test-torch fuzz \
 		ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
 	$(MAKE) test-lowest chaos ARGS=
+	$(MAKE) simulate ARGS="--seeds 600 --start 0"
 
 simulate: $(DEV)
 	@$(BIN)/python -m tests.simulator $(ARGS)
