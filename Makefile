@@ -123,9 +123,9 @@ pytest: $(EDITING)
 test-servers: $(DEV)
 	$(BIN)/python -m tools.server_matrix $(ARGS)
 
-# A browser needs more CPU time than the other tests, so there are fewer processes.
+# One browser per core: unlike the other tests, these rarely wait.
 test-browser: $(DEV) $(VENV)/group-docs
-	$(BIN)/python $(PYTEST) --maxprocesses $$(( $(CORES) * 3 / 2 )) --browser --postgres tests/browser $(ARGS)
+	PYTEST_XDIST_AUTO_NUM_WORKERS=$(CORES) $(BIN)/python $(PYTEST) --browser --postgres tests/browser $(ARGS)
 
 test-postgres: $(DEV)
 	$(BIN)/python $(PYTEST) --postgres -m postgres tests/integration/django tests/docs/test_saas_example.py $(ARGS)
