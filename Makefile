@@ -20,7 +20,7 @@
 #   make test-lowest   run smoke tests on the lowest declared version of each dependency
 #   make test-newest-python run test-fast on Python 3.15, which it finds or installs
 #   make test-windows  run tests/windows with Python for Windows under Wine (needs x86-64 Linux and micromamba)
-#   make test-upgrade  run the last release's examples on this tree, and finish its stored work (needs the Git history)
+#   make test-upgrade  run the last release's examples on this tree, and finish every release's stored work (needs the Git history and PostgreSQL)
 #   make test-all      run all that CI only samples, the extended tests and every chaos scenario, with new seeds (needs PostgreSQL)
 #   make test-long     run long property tests, repeated worker kills and 10,000 new simulations
 #   make simulate      check the guarantees on random deployments in virtual time (ARGS=--help)
