@@ -14,8 +14,8 @@ CPU_S = 0.2
 _HAS_COMPUTED = threading.Event()
 
 
-def burn() -> None:
-    end = time.thread_time() + CPU_S
+def burn(share: float = 1) -> None:
+    end = time.thread_time() + CPU_S * share
     while time.thread_time() < end:
         pass
 
@@ -44,7 +44,7 @@ def fails() -> None:
 
 @app.batch_task(name="batched", max_size=4, max_wait=60)
 def batched(items: list[BatchItem[int]]) -> None:
-    burn()
+    burn(len(items) / 4)  # A batch that has lost its slot closes early, so there can be several.
 
 
 @app.task(name="isolated", executor="process", max_attempts=1)
