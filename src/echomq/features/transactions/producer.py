@@ -336,6 +336,9 @@ class OutboxProducer:
         cancels = all(row.name in cancel for row in rows)
         outcomes = self._sender.send(rows, read_at_ms, is_durable=cancels, cancels=cancels) if rows else []
         sent = [outcome for outcome in outcomes if isinstance(outcome, Relayed)]
+        if any(outcome.is_first for outcome in sent):  # A failover that has lost the job may have lost the tag too.
+            self._tags.record_soon()
+            self._tags.record()
         if len(sent) < len(outcomes):
             return RowOutcome.WAITING
         if cancels and sent and all(outcome.is_first for outcome in sent):
