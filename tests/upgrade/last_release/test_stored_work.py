@@ -88,7 +88,10 @@ class Shop:
         run(python, "manage.py", *command.split(), cwd=self.directory, ECHOMQ_URL=url)
 
     def worker(self, python: Path, url: str) -> contextlib.AbstractContextManager[None]:
-        return running(python, "manage.py", "echomq", "worker", cwd=self.directory, ECHOMQ_URL=url)
+        # `manage.py` would put the shared packages, and with them the current echomq, ahead of a release's own.
+        direct = "-m", "echomq", "worker", "echomq.contrib.django.worker:app"
+        command = ("manage.py", "echomq", "worker") if python == NEW else direct
+        return running(python, *command, cwd=self.directory, ECHOMQ_URL=url, DJANGO_SETTINGS_MODULE="config.settings")
 
     def count(self, table: str) -> int:
         return count_rows(self.directory / "db.sqlite3", table)
@@ -117,10 +120,11 @@ def test_django_shop_is_upgraded_in_the_documented_order(release: Release, has_o
         shop.manage(NEW, server.url, "migrate")
         shop.manage(old, old_url, "place_orders 1")
         assert shop.count("echomq_outbox") == (3 if has_outbox else 0)
+        shop.manage(NEW, shop.down_url, "place_orders 1")
 
-        with shop.worker(NEW, server.url):
+        (tmp_path / "down").symlink_to(server.unix_path)  # The outage ends.
+        with shop.worker(NEW, shop.down_url):
             shop.manage(old, server.url, "place_orders 1")
-            shop.manage(NEW, shop.down_url, "place_orders 1")
             shop.wait_for_receipts(5)
 
 
