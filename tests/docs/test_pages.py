@@ -51,7 +51,7 @@ MANUAL = {
     "security": 1800,
     "troubleshooting": 1800,
     "guarantees": 2500,
-    "benchmarks": 1600,
+    "benchmarks": 1650,
     "stability": 400,
 }
 INTERNALS = {
