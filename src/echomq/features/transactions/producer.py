@@ -232,7 +232,7 @@ class OutboxProducer:
         try:
             for database in self._in_use(self._look_up_tags) if order_keys else ():
                 if self._has_pending(database, order_keys, is_strict=is_strict):
-                    return self._defer_to(database)
+                    return self._follow_pending(database, order_keys, is_strict=is_strict)
         except OutboxUnavailableError:
             if is_strict:
                 raise
@@ -250,6 +250,22 @@ class OutboxProducer:
             return bool(self._tags.read_own(read, look_up=self._look_up_tags))
         except DisconnectedError:  # There is a row, which may be this server's.
             return True
+
+    def _follow_pending(
+        self, database: OutboxDatabase, order_keys: Collection[str], *, is_strict: bool
+    ) -> Deferral | None:
+        """Return a deferral that stores rows behind the pending rows. If that is impossible, send the pending rows."""
+        try:
+            if (deferral := self._defer_to(database)) is not None:
+                return deferral
+        except OutboxUnavailableError:
+            if is_strict:
+                raise
+        read_at_ms, find = SYSTEM_CLOCK.unix_ms(), partial(OutboxTable.find_ordered, order_keys=order_keys)
+        with suppress(DisconnectedError):  # The caller's own send reports the outage.
+            rows = self._tags.read_own(partial(database.read, find, timeout_s=MAX_WAIT_S), look_up=self._look_up_tags)
+            self._try(partial(self._sender.send, rows or (), read_at_ms, is_durable=False))
+        return None
 
     def _look_up_tags(self, tags: Collection[str]) -> Collection[str]:
         if (recorded := self._try(partial(self._tags.look_up, tags))) is None:

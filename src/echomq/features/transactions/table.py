@@ -53,6 +53,7 @@ _SAVEPOINT: Final = f"SAVEPOINT {TABLE_NAME}"
 _IN_NAMESPACE: Final = "namespace = %s AND REPLACE(namespace, %s, '') = ''"
 _MAX_COUNTED_ROWS: Final = 100_000
 _MAX_ROWS_PER_JOB: Final = 200
+_MAX_ORDERED_ROWS: Final = 1_000
 
 
 class RowState(StrEnum):
@@ -271,6 +272,18 @@ class OutboxTable:
                 self._scope.meet([_server_of(found[0][0])])
                 return True
         return False
+
+    def find_ordered(self, order_keys: Collection[str]) -> list[OutboxRow]:
+        """Return the oldest pending rows that have one of these order keys."""
+        return [
+            claimed.row
+            for batch in split_batches([*order_keys], len)
+            for claimed in self._read(
+                f"order_key IN ({_placeholders(batch)}) AND state = '{RowState.PENDING}'"
+                f" ORDER BY id LIMIT {_MAX_ORDERED_ROWS}",
+                batch,
+            )
+        ]
 
     def has_rows_of(self, database_tag: str) -> bool:
         """Return whether a row has the tag of a database."""

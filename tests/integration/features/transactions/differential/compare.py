@@ -15,11 +15,7 @@ import sqlalchemy as sa
 from tests.integration.features.transactions.differential.frameworks import LEVELS
 from tests.integration.features.transactions.differential.plans import JOBS, KEYS, Action, Plan, generate, shrink
 from tests.integration.features.transactions.differential.runner import Configuration, Outcome, run_plans
-from tests.integration.features.transactions.differential.sqlite_limits import (
-    has_stale_snapshot,
-    may_overtake,
-    remove_stranded_jobs,
-)
+from tests.integration.features.transactions.differential.sqlite_limits import has_stale_snapshot, remove_stranded_jobs
 
 
 def find_difference(plain: Outcome, outbox: Outcome) -> str | None:
@@ -60,9 +56,7 @@ def compare(configuration: Configuration, plans: list[Plan]) -> list[str | None]
         if configuration.url.get_backend_name() != "sqlite":
             return find_difference(plain, outbox)
         plain, outbox = remove_stranded_jobs(plan, plain, outbox)
-        difference = None if has_stale_snapshot(configuration.level, plain, outbox) else find_difference(plain, outbox)
-        is_overtaken = difference is not None and difference.startswith(("wrong order", "wrong job"))
-        return None if is_overtaken and may_overtake(plan, plain) else difference
+        return None if has_stale_snapshot(configuration.level, plain, outbox) else find_difference(plain, outbox)
 
     return list(map(judge, plans, run_in_fork(has_outbox=False), run_in_fork(has_outbox=True), strict=True))
 

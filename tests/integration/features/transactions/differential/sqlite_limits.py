@@ -21,7 +21,7 @@ def remove_stranded_jobs(plan: Plan, plain: Outcome, outbox: Outcome) -> tuple[O
 
     Such a transaction has written nothing, and commits during an outage while another one may have locked the database.
     """
-    for commit, steps in _find_locked_out(plan, plain, in_outage=True):
+    for commit, steps in _find_locked_out(plan, plain):
         has_jobs = any(step.action in JOBS and step.number in outbox.jobs for step in steps)
         has_raised = any((commit.number, error) in outbox.events for error in ("DisconnectedError", "CallbackError"))
         if has_raised and not has_jobs:
@@ -29,24 +29,15 @@ def remove_stranded_jobs(plan: Plan, plain: Outcome, outbox: Outcome) -> tuple[O
     return plain, outbox
 
 
-def may_overtake(plan: Plan, plain: Outcome) -> bool:
-    """Return whether a transaction could not store its ordered jobs behind the rows of an earlier outage."""
-    outage = next((index for index, step in enumerate(plan) if step.action is Action.OUTAGE), len(plan))
-    return any(
-        commit in plan[outage:] and any(step.action in (Action.ORDERED_JOB, Action.DEBOUNCED_JOB) for step in steps)
-        for commit, steps in _find_locked_out(plan, plain, in_outage=False)
-    )
-
-
-def _find_locked_out(plan: Plan, plain: Outcome, *, in_outage: bool) -> list[tuple[Step, list[Step]]]:
-    """Return the commit and the steps of each transaction that writes nothing, and commits while another is open."""
+def _find_locked_out(plan: Plan, plain: Outcome) -> list[tuple[Step, list[Step]]]:
+    """Return the commit and steps of each transaction that writes nothing, and commits in an outage beside another."""
     found, is_down, is_open = [], False, dict.fromkeys(THREADS, False)
     for step in plan:
         if step.action in (Action.OUTAGE, Action.RECOVERY):
             is_down = step.action is Action.OUTAGE
         elif step.thread is not None:
             is_open[step.thread] = step.action not in (Action.COMMIT, Action.ROLLBACK)
-            if step.action is Action.COMMIT and is_down == in_outage and any(is_open.values()):
+            if step.action is Action.COMMIT and is_down and any(is_open.values()):
                 steps = [each for each in plain.committed if each.thread == step.thread]
                 if steps and not any(each.action in (Action.INSERT, Action.UPDATE) for each in steps):
                     found.append((step, steps))

@@ -17,7 +17,7 @@ from tests.support.servers import RealServer
 
 PROGRAM = "tests.integration.features.transactions.differential.compare"
 # The last add rare cases: the order at REPEATABLE READ and the error 1020 on MariaDB, and SQLite's locks at the commit.
-SEEDS = (*range(11), 35, 40, 53, 42, 48, 101)
+SEEDS = (*range(11), 35, 40, 53, 42, 48, 101, 135)
 
 
 @pytest.fixture
