@@ -14,7 +14,7 @@ Django's `TestCase` wraps each test in atomic blocks that never commit. Those bl
 the application's outermost `atomic()` inside them counts as a commit.
 """
 
-import logging
+import operator
 import re
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -42,6 +42,7 @@ from echomq.engine.tasks.middleware import Middleware
 from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import InvalidOptionError
 from echomq.features.transactions.selection import (
+    CommittedCalls,
     Transaction,
     TransactionSource,
     ambiguity_error,
@@ -52,8 +53,6 @@ from echomq.features.transactions.selection import (
 if TYPE_CHECKING:
     from echomq.features.transactions.deferred import DeferredSend
 
-
-_log: Final = logging.getLogger("echomq.django")
 
 # The connections of every thread. `django.db.connections` only shows those of the current thread.
 _BY_THREAD: Final[WeakKeyDictionary[threading.Thread, WeakSet[BaseDatabaseWrapper]]] = WeakKeyDictionary()
@@ -328,35 +327,28 @@ def _run_commit_hooks(get_connection: Callable[[], Any]) -> None:
     """
     connection = get_connection()
     callbacks = [hook for _, hook, *_ in connection.run_on_commit if isinstance(hook, _CommitCallback)]
-    errors: list[Exception] = []
-    for callback in callbacks:
-        callback.errors = errors
-    try:
+    with CommittedCalls() as calls:
+        for callback in callbacks:
+            callback.call = calls.call
         try:
             type(connection).run_and_clear_commit_hooks(connection)
         finally:
             for callback in callbacks:
                 callback()
-        if errors:
-            raise errors[0]
-    finally:
-        # The tracebacks of the errors would keep the callbacks alive, whose jobs would then seem to be pending.
-        errors.clear()
-        callbacks.clear()
 
 
 class _CommitCallback:
     """Runs at the commit. Idempotent, because `captureOnCommitCallbacks` can call it again.
 
     Attributes:
-        errors: Collects the errors of a real commit until its end. If it is None, they are raised at once.
+        call: Calls `function`. A real commit replaces it, to hold back errors until the commit's end.
         function: Sends the jobs. None only marks a write.
         is_due: Whether it has yet to run.
         savepoints: The savepoints that were created between this callback and the next.
     """
 
     def __init__(self, function: Callable[[], object] | None) -> None:
-        self.errors: list[Exception] | None = None
+        self.call: Callable[[Callable[[], object]], object] = operator.call
         self.function = function
         self.is_due = True
         self.savepoints: set[str] = set()
@@ -364,16 +356,8 @@ class _CommitCallback:
     @shielded
     def __call__(self) -> None:
         function, self.function, self.is_due = self.function, None, False
-        # After a transient error, such as a lost connection, each further send would wait for the server again.
-        if function is None or (self.errors and getattr(self.errors[-1], "is_transient", False)):
-            return
-        try:
-            function()
-        except Exception as error:
-            if self.errors is None:
-                raise
-            _log.error("Failed to enqueue after the commit: %s", error)
-            self.errors.append(error)
+        if function is not None:
+            self.call(function)
 
 
 def _commit_in_test(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:  # noqa: FBT001

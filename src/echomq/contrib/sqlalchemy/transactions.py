@@ -36,7 +36,7 @@ from echomq.app import EchoMQ, state_of
 from echomq.contrib.sqlalchemy.outbox import EngineDatabase, execute, lock_sqlite
 from echomq.engine.tasks.context import CURRENT_JOB
 from echomq.features.transactions.database import describe_error, has_rolled_back, is_aborted
-from echomq.features.transactions.selection import is_write, report_rollback
+from echomq.features.transactions.selection import CommittedCalls, is_write, report_rollback
 
 if TYPE_CHECKING:
     from echomq.engine.worker.job import ActiveJob
@@ -222,20 +222,9 @@ def _count_changes(connection: Connection) -> int | None:
 
 
 def _send_all(sends: Sequence[Callable[[], None]]) -> None:
-    """Send every call, and raise the first error at the end, so that one full queue does not lose the other jobs.
-
-    A transient error, such as a lost connection, is raised at once.
-    """
-    errors: list[Exception] = []
-    for send in sends:
-        try:
-            send()
-        except Exception as error:
-            if getattr(error, "is_transient", False):  # Each send would wait for the server again.
-                raise
-            errors.append(error)
-    if errors:
-        raise errors[0]
+    with CommittedCalls() as calls:
+        for send in sends:
+            calls.call(send)
 
 
 class _OfConnection(Tracked):

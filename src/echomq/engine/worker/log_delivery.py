@@ -43,7 +43,6 @@ WORKER_LOGGERS: Final = (
     "echomq",
     "echomq.celery",
     "echomq.connector",
-    "echomq.django",
     "echomq.embedded",
     "echomq.events",
     "echomq.middleware",

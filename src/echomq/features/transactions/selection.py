@@ -15,8 +15,8 @@ guessing. An *outbox* is an optional table in the application's database that st
 import logging
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from echomq.engine.tasks.context import CURRENT_STEP
 from echomq.engine.tasks.message import Message
@@ -26,6 +26,8 @@ from echomq.errors import InvalidOptionError
 
 if TYPE_CHECKING:
     from echomq.features.transactions.database import Database
+
+_log: Final = logging.getLogger("echomq.outbox")
 
 _FIRST_WORD: Final = re.compile(r"(?:[\s(]|/\*.*?\*/|--.*?\n)*+(\w*)", re.DOTALL)
 _READS: Final = frozenset(
@@ -165,9 +167,39 @@ class TransactionalStack(MiddlewareStack):
         return self.transactions.find(next((each for each in (*named, True, None) if each in values), False))
 
 
+class CommittedCalls:
+    """Makes the calls that have waited for one commit, so that one full queue does not lose the other jobs.
+
+    The `with` block raises the first error at its end.
+    """
+
+    def __init__(self) -> None:
+        self._errors: list[Exception] = []
+
+    def call(self, send: Callable[[], object]) -> None:
+        """Make a call, unless the last error was transient. Each further call would wait for the server again."""
+        if self._errors and getattr(self._errors[-1], "is_transient", False):
+            return
+        try:
+            send()
+        except Exception as error:
+            _log.error("Failed to enqueue after the commit: %s", error)
+            self._errors.append(error)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: object, *_: object) -> None:
+        try:
+            if self._errors and error_type is None:
+                raise self._errors[0]
+        finally:
+            self._errors.clear()  # Their tracebacks would keep the calls alive, whose jobs would seem to be pending.
+
+
 def report_rollback() -> None:
     """Log that jobs are discarded, because the application's commit may still seem to succeed."""
-    logging.getLogger("echomq.outbox").warning(
+    _log.warning(
         "The database has rolled back a transaction after an error, so its jobs were discarded too."
         " To continue after an error, put a savepoint around the statement that may fail."
     )

@@ -300,7 +300,7 @@ class RealCommitTests(OnCommitCases, TransactionTestCase):
         app.lanes(write.definition.queue).set_limits("full", max_backlog=1)
         full, called = write.options(lane="full"), []
         full.enqueue("first")
-        with self.assertLogs("echomq.django") as logs, self.assertRaises(QueueFullError), transaction.atomic():
+        with self.assertLogs("echomq.outbox") as logs, self.assertRaises(QueueFullError), transaction.atomic():
             full.enqueue("rejected")
             with suppress(KeyError), transaction.atomic():
                 write.enqueue("rolled back")
