@@ -170,7 +170,7 @@ def test_waiting_row_no_longer_counts_as_failed(pair: FailoverPair, shop: Relaye
         shop.ship.enqueue(1)
     shop.update_rows(failures=1, error="The queue was full")
 
-    assert shop.running_relay.send(Selection()) == 1
+    assert shop.running_relay.send(Selection(), shop.running_relay.select(Selection())) == 1
 
     status = shop.running_relay.status()
     assert (status.pending, status.failed, shop.complete_jobs()) == (1, 0, [1])

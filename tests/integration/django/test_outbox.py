@@ -148,6 +148,39 @@ with transaction.atomic("other"):
     assert (project.path / "copy.sqlite3").read_bytes() == before
 
 
+def test_unused_databases_share_one_thread_until_one_gets_rows(project: Project) -> None:
+    aliases = ["default", *(f"other{number}" for number in range(20))]
+    project.configure(DATABASES={alias: SQLITE | {"NAME": f"{alias}.sqlite3"} for alias in aliases})
+    program = """
+import asyncio, threading
+from django.db import transaction
+from demo.tasks import write
+from echomq import Worker
+from echomq.contrib.django import app
+call_command("migrate", database="other7", verbosity=0, skip_checks=True)
+
+def count_threads():
+    return sum(thread.name == "echomq-relay" for thread in threading.enumerate())
+
+def commit():
+    with transaction.atomic("other7"):
+        write.enqueue("a")
+
+async def main():
+    async with Worker(app), asyncio.timeout(30):
+        await (await write.aenqueue("started")).aresult()
+        before = count_threads()
+        await asyncio.to_thread(commit)
+        while count_threads() == before:
+            await asyncio.sleep(0.05)
+        print(before, count_threads())
+
+asyncio.run(main())
+"""
+
+    assert project.shell(MIGRATE + program).splitlines()[-1] == "2 3"
+
+
 def test_calls_only_depend_on_an_unlisted_database_once_it_has_had_rows(project: Project) -> None:
     project.configure(DATABASES={alias: SQLITE | {"NAME": f"{alias}.sqlite3"} for alias in ("default", "other")})
     setup = """

@@ -89,14 +89,15 @@ def retry(
     """
     selection = _select(ids, server)
     with _open_relays(app) as relays:
-        count = sum(map(len, _list_selected(relays, selection)))
+        listed = _list_selected(relays, selection)
+        count = sum(map(len, listed.values()))
         if dry_run:
             print_record({"would_send": count}, json=json)
             return ExitCode.OK
         if selection.server is not None:
             confirm(f"run {pluralize(count, 'job')} here, even if server {selection.server} has run them", yes=yes)
-        sent = sum(relay.send(selection) for relay in relays)
-        remaining = sum(len(relay.select(selection)) for relay in relays)
+        sent = sum(relay.send(selection, row_ids) for relay, row_ids in listed.items())
+        remaining = sum(len(relay.select(selection) & row_ids) for relay, row_ids in listed.items())
     print_record({"sent": sent, "failed": remaining}, json=json)
     return ExitCode.FAILED if remaining else ExitCode.OK
 
@@ -117,10 +118,10 @@ def drop(
     """Delete failed jobs from the outbox. They never run."""
     selection = _select(ids, server)
     with _open_relays(app) as relays:
-        listed = _list_selected(relays, selection)  # The jobs that fail during the prompt stay.
-        if (count := sum(map(len, listed))) and not dry_run:
+        listed = _list_selected(relays, selection)
+        if (count := sum(map(len, listed.values()))) and not dry_run:
             confirm(f"drop {pluralize(count, 'job')} from the outbox", yes=yes)
-            count = sum(relay.drop(selection, row_ids) for relay, row_ids in zip(relays, listed, strict=True))
+            count = sum(relay.drop(selection, row_ids) for relay, row_ids in listed.items())
     print_record({"would_drop" if dry_run else "dropped": count}, json=json)
 
 
@@ -132,13 +133,14 @@ def _select(ids: list[str] | None, server: str | None) -> Selection:
     return Selection(server=server.strip().lower())
 
 
-def _list_selected(relays: list[Relay], selection: Selection) -> list[set[int]]:
+def _list_selected(relays: list[Relay], selection: Selection) -> dict[Relay, set[int]]:
+    """Return the ids of the selected rows. A command leaves alone the rows that arrive later, as during its prompt."""
     if selection.server is not None and relays[0].is_own(selection.server):
         raise CommandError(f"{selection.server} is this server, whose jobs the workers relay", ExitCode.USAGE)
-    listed = [relay.select(selection) for relay in relays]
-    if selection.job_ids and not any(listed):
+    listed = {relay: relay.select(selection) for relay in relays}
+    if selection.job_ids and not any(listed.values()):
         raise CommandError(f"the outbox has no failed job of this server with the id {' or '.join(selection.job_ids)}")
-    if selection.server is not None and not any(listed):
+    if selection.server is not None and not any(listed.values()):
         raise CommandError(f"the outbox has no job for the server {selection.server}")
     return listed
 
@@ -148,7 +150,7 @@ def _open_relays(target: str) -> Iterator[list[Relay]]:
     with ExitStack() as stack:
         app = stack.enter_context(closing(load_app(target)))
         relays = [stack.enter_context(closing(relay)) for relay in state_of(app).backend.create_relays()]
-        if not (relays := [relay for relay in relays if relay.find_use(asks_server=False)]):
+        if not (relays := [relay for relay in relays if relay.probe_use()]):
             raise CommandError(f"{target} has no transactional outbox", ExitCode.USAGE)
         try:
             yield relays

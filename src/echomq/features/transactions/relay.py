@@ -71,13 +71,18 @@ class Relay:
         """Whether the database is known to use the outbox. `step` and the operators' methods assume so."""
         return not self._database.is_optional or self._database.tag in self._tags.databases
 
-    def find_use(self, *, asks_server: bool) -> bool:
-        """Find out whether an optional database is in use, from the server or else from the database's own rows."""
+    @staticmethod
+    def look_up_use(relays: Sequence["Relay"]) -> None:
+        """Ask the server, in one call, which of an application's optional databases are in use."""
+        tags = relays[0]._tags  # noqa: SLF001
+        with suppress(EchoMQError):
+            tags.add_databases(tags.look_up([relay._database.tag for relay in relays]))  # noqa: SLF001
+
+    def probe_use(self) -> bool:
+        """Return whether the database is in use. Unless that is known, look for rows that were stored in it."""
         tag = self._database.tag
         with suppress(Exception):  # The database may be unreachable from here, or of a kind that has no outbox.
-            if not self.is_in_use and (
-                self._tags.look_up([tag]) if asks_server else self._database.run(lambda table: table.has_rows_of(tag))
-            ):
+            if not self.is_in_use and self._database.run(lambda table: table.has_rows_of(tag)):
                 self._tags.add_databases([tag])
         return self.is_in_use
 
@@ -106,9 +111,12 @@ class Relay:
         pages = self._pages(selection)
         return {claimed.id for rows, _ in pages for claimed in rows if claimed.state is RowState.PENDING}
 
-    def send(self, selection: Selection) -> int:
-        """Send the selected rows now, and return how many have been sent."""
-        return sum(self._relay(rows, read_at_ms) for rows, read_at_ms in self._pages(selection))
+    def send(self, selection: Selection, row_ids: Collection[int]) -> int:
+        """Send the rows that `select` has returned, and return how many have been sent."""
+        return sum(
+            self._relay([claimed for claimed in page if claimed.id in row_ids], read_at_ms)
+            for page, read_at_ms in self._pages(selection)
+        )
 
     def drop(self, selection: Selection, row_ids: Collection[int]) -> int:
         """Delete the rows that `select` has returned, unless they have been sent since. Return their number."""

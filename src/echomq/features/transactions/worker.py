@@ -12,6 +12,7 @@ import logging
 import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final, Self
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
@@ -40,7 +41,9 @@ class OutboxRelays(contextlib.AbstractAsyncContextManager["OutboxRelays"]):
     """
 
     def __init__(self, relays: Sequence[Relay], rng: RandomSource) -> None:
-        self._threads = [_RelayThread(relay, rng) for relay in relays]
+        self._stopping = threading.Event()
+        self._threads = [_RelayThread(relay, self._stopping, rng) for relay in relays]
+        self._starter = _Starter(self._threads, self._stopping, rng)
 
     def status(self) -> OutboxStatus | None:
         """Return the sum of the latest readings of all tables, or None if there are none."""
@@ -57,81 +60,118 @@ class OutboxRelays(contextlib.AbstractAsyncContextManager["OutboxRelays"]):
         )
 
     async def __aenter__(self) -> Self:
-        for thread in self._threads:
-            thread.start()
-        try:
-            await asyncio.gather(*(run_in_thread(thread.wait_until_caught_up) for thread in self._threads))
-        except BaseException:
-            await self.__aexit__()
-            raise
+        if self._threads:
+            self._starter.start_used()
+            self._starter.start()
+            try:
+                await run_in_thread(self._wait_until_caught_up)
+            except BaseException:
+                await self.__aexit__()
+                raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await asyncio.gather(*(run_in_thread(thread.stop) for thread in self._threads))
+        self._stopping.set()
+        running = [thread for thread in (self._starter, *self._threads) if thread.is_alive()]
+        await asyncio.gather(*(run_in_thread(partial(thread.join, _STOP_TIMEOUT_S)) for thread in running))
+
+    def _wait_until_caught_up(self) -> None:
+        deadline = SYSTEM_CLOCK.monotonic() + _START_TIMEOUT_S
+        for thread in (self._starter, *self._threads):
+            if thread.is_alive():
+                thread.caught_up.wait(deadline - SYSTEM_CLOCK.monotonic())
 
 
-class _RelayThread(threading.Thread):
-    """Polls one table. No error ends it, and it does not keep the process alive if the database hangs."""
+class _Poller(threading.Thread):
+    """A thread that polls. It does not keep the process alive if a database hangs."""
 
-    def __init__(self, relay: Relay, rng: RandomSource) -> None:
+    def __init__(self, stopping: threading.Event, rng: RandomSource) -> None:
         super().__init__(name="echomq-relay", daemon=True)
-        self._relay = relay
+        self.caught_up = threading.Event()
+        self._stopping = stopping
         self._rng = rng
-        self._stopping = threading.Event()
-        self._caught_up = threading.Event()
+
+    def _rest(self) -> None:
+        self.caught_up.set()
+        self._stopping.wait(POLL_INTERVAL_S * (0.5 + self._rng.fraction()))
+
+
+class _Starter(_Poller):
+    """Starts the thread of each database once that database is in use.
+
+    It asks the server, and at growing intervals the databases, in case the server has lost what it knew.
+    """
+
+    def __init__(self, threads: Sequence["_RelayThread"], stopping: threading.Event, rng: RandomSource) -> None:
+        super().__init__(stopping, rng)
+        self._unused = threads
+
+    def start_used(self) -> None:
+        for thread in self._unused:
+            if thread.relay.is_in_use:
+                thread.start()
+        self._unused = [thread for thread in self._unused if thread.ident is None]
+
+    def run(self) -> None:
+        probe_at, intervals_s = 0.0, itertools.chain(_PROBE_INTERVALS_S, itertools.repeat(_PROBE_INTERVALS_S[-1]))
+        unprobed: list[_RelayThread] = []
+        try:
+            while self._unused and not self._stopping.is_set():
+                Relay.look_up_use([thread.relay for thread in self._unused])
+                self.start_used()
+                if SYSTEM_CLOCK.monotonic() >= probe_at and not unprobed:
+                    probe_at, unprobed = SYSTEM_CLOCK.monotonic() + next(intervals_s), [*self._unused]
+                if not unprobed:
+                    self._rest()
+                else:  # One at a time, because an unreachable database takes long to fail.
+                    unprobed.pop(0).relay.probe_use()
+        finally:
+            self.caught_up.set()
+            for thread in self._unused:
+                thread.relay.close()
+
+
+class _RelayThread(_Poller):
+    """Polls one table. No error ends it."""
+
+    def __init__(self, relay: Relay, stopping: threading.Event, rng: RandomSource) -> None:
+        super().__init__(stopping, rng)
+        self.relay = relay
         self._status: OutboxStatus | None = None
         self._read_at = SYSTEM_CLOCK.monotonic()
         self._log_throttle = LogThrottle()
-        self._probe_at = 0.0
-        self._probe_intervals_s = itertools.chain(_PROBE_INTERVALS_S, itertools.repeat(_PROBE_INTERVALS_S[-1]))
         self._unrelayed: set[str] = set()
 
     def status(self) -> OutboxStatus | None:
         return self._status
 
-    def wait_until_caught_up(self) -> None:
-        self._caught_up.wait(_START_TIMEOUT_S)
-
-    def stop(self) -> None:
-        self._stopping.set()
-        self.join(_STOP_TIMEOUT_S)
-
     def run(self) -> None:
         try:
             while not self._stopping.is_set():
                 if not self._step():
-                    self._caught_up.set()
-                    self._stopping.wait(POLL_INTERVAL_S * (0.5 + self._rng.fraction()))
+                    self._rest()
         finally:
-            self._relay.close()
+            self.relay.close()
 
     def _step(self) -> bool:
         """Relay a batch, and return whether to continue at once."""
         has_more = False
         try:
-            if not self._relay.is_in_use and not self._find_use():
-                return False
             with self._tolerating_server_errors():
-                has_more = self._relay.step()
+                has_more = self.relay.step()
             is_outdated = SYSTEM_CLOCK.monotonic() - self._read_at > _STATUS_INTERVAL_S
             if self._status is None or self._status.error or is_outdated:
                 with self._tolerating_server_errors():
-                    self._status, self._read_at = self._relay.status(), SYSTEM_CLOCK.monotonic()
+                    self._status, self._read_at = self.relay.status(), SYSTEM_CLOCK.monotonic()
                     self._report_unrelayed(self._status)
         except BaseException as error:  # Drivers, and the application's code that they call, can raise anything.
             reason = describe_error(error)
             self._status, self._read_at = OutboxStatus(error=reason), SYSTEM_CLOCK.monotonic()
             LOG.log(self._log_throttle.level(reason), "Failed to use the outbox table, retrying: %s", reason)
             with contextlib.suppress(Exception):
-                self._relay.close()
+                self.relay.close()
             return False
         return has_more
-
-    def _find_use(self) -> bool:
-        """Ask the server, and at growing intervals the database, in case the server has lost what it knew."""
-        if is_due := SYSTEM_CLOCK.monotonic() >= self._probe_at:
-            self._probe_at = SYSTEM_CLOCK.monotonic() + next(self._probe_intervals_s)
-        return self._relay.find_use(asks_server=True) or (is_due and self._relay.find_use(asks_server=False))
 
     @contextlib.contextmanager
     def _tolerating_server_errors(self) -> Iterator[None]:

@@ -269,10 +269,11 @@ def test_commands_adopt_or_drop_the_rows_of_another_server(
         run(f"{refused} --yes", code=code)
     assert run(f"retry --server {other.upper()} --dry-run").data == {"would_send": 3}
     assert run(f"retry --server {other}", reply="n", code=None).prompts
-    assert run(f"retry --server {other} --yes").data == {"sent": 3, "failed": 0}
+    with monkeypatch.context() as patch:  # A row that arrives during the prompt has not been confirmed.
+        patch.setattr("echomq.cli.commands.outbox.confirm", lambda *_, **__: leave_rows(laptop, 4))
+        assert run(f"retry --server {other}").data == {"sent": 3, "failed": 0}
     assert shop.complete_jobs() == [0, 1, 2]
 
-    leave_rows(laptop, 4)
     shop.relay()
     assert shop.complete_jobs() == [9]
     assert run(f"drop --server {other} --yes").data == {"dropped": 1}
