@@ -31,6 +31,7 @@ from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.context import CURRENT_STEP, Loop, RunningStep, Signal
 from echomq.engine.tasks.retry import ControlFlow, Snooze
 from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.execution.exits import is_success
 from echomq.engine.worker.job import ActiveJob
 from echomq.errors import DurabilityError, EchoMQError, ServerError, WorkflowFailedError
 from echomq.features.steps.exceptions import FailedCalls
@@ -145,6 +146,10 @@ async def _call_function(job: ActiveJob, step: RunningStep, function: Callable[[
     previous = CURRENT_STEP.set(step)
     try:
         result = await AsyncWaits.call_step(function)
+    except SystemExit as error:
+        if not is_success(error):
+            raise
+        result = None
     finally:
         CURRENT_STEP.reset(previous)
     # A function that has seen a request to stop may have returned early, so its result must not count as finished work.

@@ -28,6 +28,7 @@ from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
 from echomq.engine.worker.execution.ambient import find_flask_app, new_flask_context
 from echomq.engine.worker.execution.callbacks import TaskCallbacks
 from echomq.engine.worker.execution.dependencies import Injector
+from echomq.engine.worker.execution.exits import await_until_exit, call_until_exit
 from echomq.engine.worker.job import ActiveBatch, ActiveJob
 from echomq.engine.worker.telemetry.log import LOG
 from echomq.errors import InvalidResultError, InvalidTaskError
@@ -126,6 +127,7 @@ class TaskInvoker:
             self._function = partial(_call_wrapper if self.is_async else _call_wrapper_in_process, definition.function)
         if not self.is_async:
             self._function = interruptible(self._function)
+        self._call_until_exit = await_until_exit if self.is_async else call_until_exit
         self._injector = injector
         self._is_injected = bool(definition.schema.signature.injected)
         self._can_call_directly = not self._injector.has_providers and definition.kind is not TaskKind.GENERATOR
@@ -176,14 +178,16 @@ class TaskInvoker:
     def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
         assert job.request is not None
         args, kwargs = job.request.to_call_args(injected)
-        return self._function(*args, **kwargs)
+        if self.kind is TaskKind.GENERATOR:
+            return self._function(*args, **kwargs)
+        return self._call_until_exit(self._function, args, kwargs)
 
     async def _call_async_with_providers(self, job: ActiveJob, context: Context, backend: ContextBackend) -> object:
         async with AsyncExitStack() as stack:
             result = self._call(job, await self._injector.aresolve(context, stack))
             if self.kind is TaskKind.COROUTINE:
                 return await result
-            await _stream_progress(job, result, backend)
+            await await_until_exit(_stream_progress, (job, result, backend), {})
         return None
 
     def _discard_result(self, value: object) -> None:
@@ -218,16 +222,17 @@ class BatchInvoker(TaskInvoker):
     def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
         assert isinstance(job, ActiveBatch)
         kwargs = dict(injected)
-        args = [
-            *map(kwargs.pop, self._context_names),
-            [item for member, item in job.jobs.items() if member.has_started],
-        ]
-        if self.is_async:
-            return self._await_call(job, args, kwargs)
-        return self._record_return(job, self._function(*args, **kwargs))
+        items = [item for member, item in job.jobs.items() if member.has_started]
+        args = [*map(kwargs.pop, self._context_names), items]
+        # An exit says nothing about the items that the task has not reached. After the failure, each job runs alone.
+        if len(items) == 1:
+            function = partial(self._call_until_exit, self._function, args, kwargs)
+        else:
+            function = partial(self._function, *args, **kwargs)
+        return self._await_call(job, function) if self.is_async else self._record_return(job, function())
 
-    async def _await_call(self, batch: ActiveBatch, args: list[object], kwargs: dict[str, object]) -> None:
-        self._record_return(batch, await self._function(*args, **kwargs))
+    async def _await_call(self, batch: ActiveBatch, function: Callable[[], Awaitable[object]]) -> None:
+        self._record_return(batch, await function())
 
     def _record_return(self, batch: ActiveBatch, value: object) -> None:
         if _reject_awaitable(batch.task_name, value) is not None:
@@ -251,12 +256,11 @@ class RawInvoker:
 
     def call_async(self, _job: ActiveJob, context: Context, _backend: ContextBackend) -> Awaitable[object]:
         """Call an async handler."""
-        coroutine: Awaitable[object] = self._handler(context)
-        return coroutine
+        return await_until_exit(self._handler, (context,), {})
 
     def call_sync(self, _job: ActiveJob, context: Context) -> object:
         """Call a sync handler."""
-        return _reject_awaitable(self._name, self._handler(context))
+        return _reject_awaitable(self._name, call_until_exit(self._handler, (context,), {}))
 
     def stores_result(self, _job: ActiveJob) -> bool:
         """Return whether the server keeps results."""

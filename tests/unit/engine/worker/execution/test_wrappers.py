@@ -69,8 +69,8 @@ async def test_coroutine_sees_the_context_variables_of_its_wrapper(harness: Exec
     assert action.result == b'"acme"'
 
 
-@pytest.mark.parametrize("error", [OSError, StopIteration, SystemExit])
-async def test_error_in_the_wrapper_fails_the_attempt(harness: ExecutorHarness, error: type[BaseException]) -> None:
+@pytest.mark.parametrize("error", [OSError(), StopIteration(), SystemExit(1)], ids=repr)
+async def test_error_in_the_wrapper_fails_the_attempt(harness: ExecutorHarness, error: BaseException) -> None:
     @functools.wraps(wrapped_tasks.get_pid)
     def wrapper() -> Any:
         raise error

@@ -1,0 +1,73 @@
+"""Decide whether a task's `SystemExit` means that its work is done.
+
+Programs end with `sys.exit(0)`, and so does every Click command that a task calls. Such a job has succeeded. But signal
+handlers exit with 0 too, in the middle of the work. Only the traceback tells the two apart.
+"""
+
+import asyncio
+import inspect
+import signal
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from itertools import pairwise
+from types import FrameType
+from typing import Any, Final
+
+_MAX_CHAIN_LENGTH: Final = 100
+
+
+def call_until_exit(function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
+    """Call a task, and treat `sys.exit(0)` as a return, so that dependencies and middleware see a success."""
+    try:
+        return function(*args, **kwargs)
+    except SystemExit as error:
+        if not is_success(error):
+            raise
+    return None
+
+
+async def await_until_exit(function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
+    """Asynchronous version of `call_until_exit`."""
+    try:
+        return await function(*args, **kwargs)
+    except SystemExit as error:
+        if not is_success(error):
+            raise
+    return None
+
+
+def is_success(error: SystemExit) -> bool:
+    """Return whether a program would exit with status 0, and no signal has led to the exit."""
+    if not (error.code is None or (isinstance(error.code, int) and error.code == 0)):
+        return False
+    # A program may catch what a signal handler has raised, clean up, and then exit.
+    cause: BaseException | None = error
+    for _ in range(_MAX_CHAIN_LENGTH):
+        if cause is None:
+            return True
+        if isinstance(cause, KeyboardInterrupt) or _is_from_signal_handler(cause):
+            return False
+        cause = cause.__context__
+    return False
+
+
+def _is_from_signal_handler(error: BaseException) -> bool:
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    installed = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
+    return any(
+        _is_loop_callback(caller, callee) or (callee and (callee.f_code in installed or _has_received(callee, caller)))
+        for caller, callee in pairwise([*frames, None])
+        if caller is not None
+    )
+
+
+def _has_received(callee: FrameType, caller: FrameType) -> bool:
+    """Python passes the interrupted frame to a handler, which reveals the handler even if it has been replaced."""
+    values = [item for value in callee.f_locals.values() for item in (value if type(value) is tuple else [value])]
+    return any(value is caller for value in values)
+
+
+def _is_loop_callback(caller: FrameType, callee: FrameType | None) -> bool:
+    """An event loop calls the handlers of `add_signal_handler` as plain callbacks."""
+    is_coroutine = callee is not None and callee.f_code.co_flags & inspect.CO_COROUTINE
+    return caller.f_code is asyncio.Handle._run.__code__ and not is_coroutine  # noqa: SLF001
