@@ -963,7 +963,7 @@ def _warn_about_inherited_context() -> None:
     if getattr(sys.flags, "thread_inherit_context", False):  # The default of free-threaded Python.
         LOG.warning(
             "Threads inherit context variables in this interpreter, so work in a shared thread pool can be attributed"
-            " to the wrong job or step. Set PYTHON_THREAD_INHERIT_CONTEXT=0."
+            " to another running job or step. Set PYTHON_THREAD_INHERIT_CONTEXT=0."
         )
 
 

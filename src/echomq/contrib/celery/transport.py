@@ -69,7 +69,7 @@ from echomq.contrib.celery.encryption import EncryptingChannel
 from echomq.contrib.celery.jobs import RawMessage, decode_message, prepare_job
 from echomq.contrib.celery.result_backend import extend_redis_backend
 from echomq.engine.session.connections import mark_worker_process
-from echomq.engine.tasks.context import FOREIGN_TASK_LANE, current_lane
+from echomq.engine.tasks.context import LANE_SCOPE, LaneScope, current_lane
 from echomq.errors import InvalidOptionError, InvalidTaskError, ServerError, ValidationError
 from echomq.serialization.secrets import find_secret_parameters
 
@@ -475,11 +475,11 @@ def pass_on_lanes(lane_header: str) -> None:
     def enter_lane(task: Any, **_: object) -> None:
         if not task.request.is_eager:
             lane = getattr(task.request, lane_header, None)
-            FOREIGN_TASK_LANE.set(None if lane is None else str(lane))
+            LANE_SCOPE.set(None if lane is None else LaneScope(str(lane)))
 
     def leave_lane(task: Any, **_: object) -> None:
-        if not task.request.is_eager:
-            FOREIGN_TASK_LANE.set(None)
+        if not task.request.is_eager and (scope := LANE_SCOPE.get()) is not None:
+            scope.lane = None
 
     signals.task_prerun.connect(enter_lane, weak=False, dispatch_uid="echomq.enter_lane")
     signals.task_postrun.connect(leave_lane, weak=False, dispatch_uid="echomq.leave_lane")

@@ -28,7 +28,7 @@ from echomq.engine.producer.minter_aio import MAX_COLLISION_RETRIES, AsyncMinter
 from echomq.engine.session.retries import UnconfirmedLanes
 from echomq.engine.session.runner_aio import AsyncCallRunner, AsyncSessionRunner, run_or_raise
 from echomq.engine.session.session import SessionManager
-from echomq.engine.tasks.context import CURRENT_JOB, FOREIGN_TASK_LANE, current_lane
+from echomq.engine.tasks.context import CURRENT_JOB, LANE_SCOPE, current_lane
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.handle import HandleBackend, JobHandle
 from echomq.engine.tasks.message import Message, build_job, can_inherit_lane, may_be_on_other_shard, with_options
@@ -248,7 +248,7 @@ class AsyncProducer(AsyncJobWriter):
 
     async def enqueue[R](self, message: Message[R]) -> JobHandle[R]:
         """Enqueue or defer one job."""
-        if CURRENT_JOB.get() is not None or FOREIGN_TASK_LANE.get() is not None:
+        if CURRENT_JOB.get() is not None or LANE_SCOPE.get() is not None:
             [message] = self.inherit_lane([message])
         if self._middleware.has_producer_hooks or message.options.on_commit:
             return (await self._enqueue_with_hooks([message], is_bulk=False))[0]

@@ -90,8 +90,21 @@ CURRENT_STEP: Final[ContextVar[RunningStep | None]] = ContextVar("echomq_step", 
 CURRENT_JOB: Final[ContextVar[Any]] = ContextVar("echomq_job", default=None)
 """The worker's `ActiveJob`, or None. It is defined here so that a producer can read it without importing the worker."""
 
-FOREIGN_TASK_LANE: Final[ContextVar[str | None]] = ContextVar("echomq_foreign_task_lane", default=None)
-"""The lane of a task that runs without a `CURRENT_JOB`, in the pool of another framework such as Celery."""
+
+@dataclass(slots=True)
+class LaneScope:
+    """Passes a lane on from code that is not a running job: a hook, or a task in Celery's own pool."""
+
+    lane: str | None
+
+    def __enter__(self) -> None:
+        LANE_SCOPE.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        self.lane = None  # Unlike resetting the variable, this reaches the threads that have inherited it.
+
+
+LANE_SCOPE: Final[ContextVar[LaneScope | None]] = ContextVar("echomq_lane_scope", default=None)
 
 
 def current_lane() -> str | None:
@@ -100,8 +113,10 @@ def current_lane() -> str | None:
     Returns:
         None outside a job, if the job has no lane, or if another implementation gave its lane an invalid name.
     """
-    job: ContextJob | None = CURRENT_JOB.get()
-    lane = FOREIGN_TASK_LANE.get() if job is None else job.lane
+    job = CURRENT_JOB.get()
+    # A pool's thread or a background task keeps the variables of the job that has started it, and then serves others.
+    source = job if job is not None and job.finished_at is None else LANE_SCOPE.get()
+    lane: str | None = None if source is None else source.lane
     return lane if lane is not None and is_lane_name(lane) else None
 
 

@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from echomq import EchoMQ, JobId, Limit, OutcomeUnknownError, PartialEnqueueError, Worker
-from echomq.engine.tasks.context import FOREIGN_TASK_LANE
+from echomq.engine.tasks.context import LANE_SCOPE, LaneScope
 from echomq.errors import DisconnectedError
 from echomq.protocol import Enqueued
 from echomq.protocol.enqueue.calls import GENQUEUE
@@ -51,11 +51,11 @@ def keep_only_the_history(server: RealServer) -> None:
 @contextmanager
 def in_lane(lane: str | None) -> Iterator[None]:
     """Stand in for a running job."""
-    token = FOREIGN_TASK_LANE.set(lane)
+    token = LANE_SCOPE.set(LaneScope(lane))
     try:
         yield
     finally:
-        FOREIGN_TASK_LANE.reset(token)
+        LANE_SCOPE.reset(token)
 
 
 @both

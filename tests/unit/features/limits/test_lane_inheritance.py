@@ -1,6 +1,7 @@
 """The work that a running job starts gets its lane."""
 
 from collections.abc import Callable, Iterator
+from contextvars import copy_context
 from typing import Any
 
 import pytest
@@ -172,3 +173,13 @@ def test_full_lane_rejects_a_child_and_accepts_the_group_that_the_error_suggests
         group(child.node(number) for number in range(5)).enqueue()
 
     assert family.run(fan_out, "acme") == ["acme"] * 6
+
+
+def test_work_that_outlives_its_job_has_no_lane(family: Family) -> None:
+    child, contexts = family.child(), []
+    family.run(lambda _: contexts.append(copy_context()), "acme")
+
+    contexts[0].run(child.enqueue)
+    family.test.drain()
+
+    assert family.lanes == [None]

@@ -21,7 +21,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from echomq._failures.remote import ExceptionInfo
-from echomq.engine.tasks.context import Context, ContextBackend
+from echomq.engine.tasks.context import Context, ContextBackend, LaneScope
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
 from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, RetryAction
 from echomq.engine.worker.execution.ambient import copy_decimal_context, new_flask_context
@@ -98,7 +98,8 @@ class CallbackRunner:
         CURRENT_JOB.set(job)
         sentry.enter_scope(job)
         try:
-            return function()
+            with LaneScope(None if job is None else job.lane):
+                return function()
         finally:
             _call_all(self._after_hooks)
 
@@ -200,7 +201,8 @@ class OutcomeHooks:
         CURRENT_JOB.set(job)
         sentry.enter_scope(job)
         raises = (asyncio.CancelledError, KeyboardInterrupt) if self._may_receive_ctrl_c else (asyncio.CancelledError,)
-        failures = await await_hooks(async_hooks, args, raises=raises)
+        with LaneScope(job.lane):
+            failures = await await_hooks(async_hooks, args, raises=raises)
         if failures or sync_hooks:
             await self._runner.run(job, partial(call_hooks, sync_hooks, args, failures))
 

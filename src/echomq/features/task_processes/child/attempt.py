@@ -77,6 +77,7 @@ def run_attempt(request: RunRequest, channel: WorkerChannel, tasks: TaskCache, u
         if type(result.failure) is not ReleaseAction:
             result.has_ended_program = reaped_usage() != usage or has_zombie()
     if (job := variables.get(CURRENT_JOB)) is not None:
+        job.finished_at = SYSTEM_CLOCK.monotonic()
         if job.raised is not None or job.attachments:
             errors += job.take_errors()
         if (kept := loaded.kept) is not None and (errors or kept.keeps_successes):
@@ -202,7 +203,7 @@ def _run_batch(
     if batch.error is not None:
         result.failure, result.error = ReleaseAction(), capture_error(batch.error)
         result.has_ended_program = reaped_usage() != usage or has_zombie()
-    errors = batch.take_errors()
+    errors, batch.finished_at = batch.take_errors(), SYSTEM_CLOCK.monotonic()
     for job in jobs:
         job.batch = None
     if loaded.kept is not None:

@@ -15,7 +15,7 @@ from typing import Any
 
 from echomq._failures.remote import rebuild_exception
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
-from echomq.engine.tasks.context import Context, ContextBackend
+from echomq.engine.tasks.context import Context, ContextBackend, LaneScope
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack, needs_original
 from echomq.engine.worker.attempt.outcome import BuryAction, RetryAction
 from echomq.engine.worker.attempt.state import Event
@@ -124,6 +124,7 @@ class KeptAttempts:
             sentry.enter_scope(job)  # Sentry's asyncio integration has given this asyncio task a copy.
             return await await_hooks(async_hooks, args, raises=())
 
-        failures = self._lifespans.run(run_async_hooks()) if async_hooks else []
-        call_hooks(sync_hooks, args, failures)
+        with LaneScope(job.lane):
+            failures = self._lifespans.run(run_async_hooks()) if async_hooks else []
+            call_hooks(sync_hooks, args, failures)
         call_hooks(self._after_hooks, (), [])
