@@ -19,7 +19,7 @@ MAX_CONCURRENCY: Final = 10_000
 MAX_SAFE_INTEGER: Final = 2**53 - 1
 """The largest integer that survives the server, where scores and Lua numbers are doubles."""
 
-_FLAGS: Final = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
+FLAGS: Final = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
 _MILLISECOND: Final = timedelta(milliseconds=1)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _ZONE_NAME: Final = re.compile(r"[A-Za-z][\w+-]{0,31}(?:/[A-Za-z][\w+-]{0,31}){0,3}", re.ASCII)
@@ -107,7 +107,7 @@ def read_flag(environ: Mapping[str, str], name: str) -> bool | None:
     """Return a boolean environment variable, or None if it is unset or empty. Raises `InvalidOptionError`."""
     if not (text := environ.get(name)):
         return None
-    if (value := _FLAGS.get(text.lower())) is None:
+    if (value := FLAGS.get(text.lower())) is None:
         raise InvalidOptionError(name, text, "1 or 0")
     return value
 

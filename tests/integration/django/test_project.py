@@ -191,6 +191,50 @@ except ImproperlyConfigured as error:
         assert expected in line
 
 
+def test_prefixed_setting_is_refused_unless_it_is_in_effect(project: Project) -> None:
+    source = """
+import os
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.test import override_settings
+from echomq.contrib.django.conf import get_settings
+settings.configure()
+
+def is_refused(key, value, variable=None, **configured):
+    name = f"ECHOMQ_{key}"
+    os.environ.pop(name, None)
+    os.environ.update({} if variable is None else {name: variable})
+    with override_settings(ECHOMQ=configured, **{name: value}):
+        try:
+            get_settings()
+        except ImproperlyConfigured as error:
+            assert name in str(error) and "secret" not in str(error), error
+            return True
+    return False
+
+for key in ("URL", "NAMESPACE", "CREDENTIALS", "DURABILITY", "HOME", "ENCRYPTION_KEYS", "PROTOCOL_VERSION", "REDACT"):
+    assert is_refused(key, "secret") and is_refused(key, "secret", "other"), key
+    assert not (is_refused(key, "secret", "secret\\n") or is_refused(key, None) or is_refused(key, "")), key
+assert is_refused("NAMESPACE", "a", "a", NAMESPACE="b") and not is_refused("NAMESPACE", "b", "a", NAMESPACE="b")
+assert is_refused("EVENTS", True) and is_refused("EVENTS", False, "1")
+assert not (is_refused("EVENTS", True, "yes") or is_refused("EVENTS", False) or is_refused("EVENTS", "0", EVENTS=False))
+assert not is_refused("ENCRYPTION_KEYS", ["a", "b"], "a,b")
+assert is_refused("QUEUE", "mail", "mail") and not is_refused("QUEUE", "default")
+assert is_refused("IMPORTS", ["a"]) and is_refused("ENQUEUE_ON_COMMIT", False) and not is_refused("OWN", 1)
+print("done")
+"""
+    assert project.python("-c", source) == "done\n"
+
+
+def test_prefixed_option_of_the_worker_is_refused_unless_it_is_in_effect(project: Project) -> None:
+    project.configure(ECHOMQ_QUEUES=["mail"], ECHOMQ_CONCURRENCY=10, ECHOMQ_MAX_JOBS=5)
+    project.environ["ECHOMQ_MAX_JOBS"] = "5"
+    command = ("echomq", "worker", "--burst", "--single-process", "--skip-checks")
+
+    assert "ECHOMQ_QUEUES" in project.manage(*command, code=1)
+    assert "0 completed" in project.manage(*command, "--queues=mail")
+
+
 def test_checks_report_every_error_in_one_run(project: Project) -> None:
     header = "from socket import socket\nfrom echomq.contrib.django import app, task\n"
     modules = {

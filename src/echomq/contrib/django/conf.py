@@ -1,6 +1,7 @@
 """Build the project's `EchoMQ` application from Django's `ECHOMQ` setting, and add the middleware for Django."""
 
 import inspect
+import os
 from collections.abc import Mapping
 from datetime import timedelta
 from functools import cache
@@ -14,7 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from echomq._utils.parsing import parse_count, parse_duration_ms, parse_size
 from echomq._utils.text import did_you_mean
-from echomq._utils.validation import Duration
+from echomq._utils.validation import FLAGS, Duration
 from echomq.app import EchoMQ, state_of
 from echomq.connector.options import DURABILITY_VARIABLE, ConnectionOptions, Durability, select_durability
 from echomq.contrib.django.db import DatabaseMiddleware
@@ -36,6 +37,18 @@ _DEFAULTS: Final[Mapping[str, Any]] = {
 _OPTION_CLASSES: Final = {"connection": ConnectionOptions, "durability": Durability}
 # Besides the keys in `_DEFAULTS`, the setting accepts the parameters of `EchoMQ` in upper case, such as `URL`.
 _APP_KEYS: Final = tuple(name.upper() for name in inspect.signature(EchoMQ).parameters if name != "environ")
+# These keys default to the variable `ECHOMQ_<key>`. The other variables have no key.
+_KEYS_WITH_VARIABLE: Final = (
+    "CREDENTIALS",
+    "DURABILITY",
+    "EMBEDDED",
+    "ENCRYPTION_KEYS",
+    "EVENTS",
+    "HOME",
+    "NAMESPACE",
+    "URL",
+)
+_OTHER_VARIABLES: Final = ("ENCRYPTION_KEY", "PROTOCOL_VERSION", "REDACT")
 
 
 def get_settings() -> dict[str, Any]:
@@ -50,9 +63,6 @@ def get_settings() -> dict[str, Any]:
     configured = getattr(settings, "ECHOMQ", {})
     if not isinstance(configured, Mapping):
         raise ImproperlyConfigured(f"ECHOMQ must be a dictionary, got {type(configured).__name__}.")
-    # A Celery user may expect a prefixed setting to work. Ignoring it would leave the jobs unencrypted.
-    if "ENCRYPTION_KEYS" not in configured and hasattr(settings, "ECHOMQ_ENCRYPTION_KEYS"):
-        raise ImproperlyConfigured("The setting ECHOMQ_ENCRYPTION_KEYS has no effect. Use ECHOMQ['ENCRYPTION_KEYS'].")
     valid = (*_APP_KEYS, *_DEFAULTS)
     for key, value in configured.items():
         if key not in valid:
@@ -64,7 +74,35 @@ def get_settings() -> dict[str, Any]:
             isinstance(value, list | tuple) and all(isinstance(item, str) for item in value)
         ):
             raise ImproperlyConfigured(f"ECHOMQ[{key!r}] must be a list of strings.")
+    _check_prefixed(configured)
     return {**_DEFAULTS, **configured}
+
+
+def _check_prefixed(configured: Mapping[str, Any]) -> None:
+    """Refuse a setting such as `ECHOMQ_URL`, which a Celery user may expect to work, unless its value is in effect."""
+    parameters = inspect.signature(EchoMQ).parameters
+    for key in (*_APP_KEYS, *_DEFAULTS, *_OTHER_VARIABLES):
+        if not hasattr(settings, name := f"ECHOMQ_{key}"):
+            continue
+        default = parameters[key.lower()].default if key in _APP_KEYS else _DEFAULTS.get(key)
+        in_effect = configured.get(key, default)
+        if in_effect is None and key in (*_KEYS_WITH_VARIABLE, *_OTHER_VARIABLES):
+            in_effect = os.environ.get(name)
+        if is_misplaced(name, in_effect):
+            cure = f"the environment variable {name}" if key in _OTHER_VARIABLES else f"ECHOMQ[{key!r}]"
+            raise ImproperlyConfigured(f"The setting {name} has no effect. Use {cure}.")
+
+
+def is_misplaced(name: str, in_effect: object) -> bool:
+    """Return whether a setting that echomq does not read has a value, and another one than is in effect."""
+
+    def normalize(value: object) -> str | bool:
+        text = ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value or False)
+        flag = FLAGS.get(text.strip().lower())
+        return text.strip() if flag is None else flag
+
+    value = getattr(settings, name, None)
+    return value not in (None, "", in_effect) and normalize(value) != normalize(in_effect)
 
 
 @cache

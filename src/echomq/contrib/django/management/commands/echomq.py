@@ -23,11 +23,13 @@ from echomq._utils.signals import block_signals
 from echomq.app import state_of
 from echomq.connector.credentials import CREDENTIALS_VARIABLE, ImportedCallback
 from echomq.connector.options import DURABILITY_VARIABLE, VERSION_VARIABLE, format_durability
-from echomq.contrib.django.conf import get_app, get_settings
+from echomq.contrib.django.conf import get_app, get_settings, is_misplaced
 from echomq.errors import EchoMQError
 
 _TARGET: Final = "echomq.contrib.django.worker:app"
 _CREDENTIALS: Final = "echomq.contrib.django.conf:get_project_credentials"
+_UNLISTED_VARIABLES: Final = {"worker": ["ECHOMQ_RELEASE"], "dashboard": ["ECHOMQ_DASHBOARD_PASSWORD"]}
+"""The commands that are configured with variables, and those of their variables that are not an option."""
 
 
 class Command(BaseCommand):
@@ -54,6 +56,7 @@ class Command(BaseCommand):
         parser.add_argument("--pythonpath")
         parser.add_argument("--skip-checks", action="store_true")
         django_options, arguments = parser.parse_known_args(arguments)
+        _check_prefixed_options(command, arguments)
         is_job_debug = command == "job" and arguments[:1] == ["debug"]
         has_cron = any(argument.partition("=")[0] == "--cron" for argument in arguments)
         if command == "schedule" and arguments[:1] == ["add"] and has_cron and settings.TIME_ZONE:
@@ -78,6 +81,25 @@ class Command(BaseCommand):
         sys.stderr.flush()
         with block_signals() if command == "worker" else contextlib.nullcontext():
             os.execv(sys.executable, [sys.executable, "-m", "echomq", command, *arguments])  # noqa: S606
+
+
+def _check_prefixed_options(command: str, arguments: list[str]) -> None:
+    """Refuse a setting named like a variable of the command, such as `ECHOMQ_QUEUES`, unless it is in effect."""
+    if command not in _UNLISTED_VARIABLES or not any(name.startswith("ECHOMQ_") for name in dir(settings)):
+        return
+    from typer.main import get_group  # noqa: PLC0415 - slow, and most projects have no such setting
+
+    from echomq.cli.app import create_app  # noqa: PLC0415 - likewise
+
+    given = {argument.partition("=")[0] for argument in arguments}
+    defaults: dict[str, object] = dict.fromkeys(_UNLISTED_VARIABLES[command])
+    for option in get_group(create_app(command)).commands[command].params:
+        # The project's settings supply the options that select the server.
+        if isinstance(option.envvar, str) and option.name not in ("url", "namespace") and given.isdisjoint(option.opts):
+            defaults[option.envvar] = option.default
+    for name, default in defaults.items():
+        if is_misplaced(name, os.environ.get(name, default)):
+            raise CommandError(f"The setting {name} has no effect. Use the environment variable {name}.")
 
 
 def _server_environ() -> dict[str, str]:
