@@ -6,6 +6,7 @@ so test runs that do not use its fixtures do not pay for importing echomq.
 
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 import pytest
@@ -67,3 +68,21 @@ def echomq_real_app(echomq_application: "EchoMQ", echomq_server: "PrivateServer"
     echomq_server.clear()
     with server_app(echomq_server.url, echomq_application) as test:
         yield test
+
+
+@pytest.fixture(autouse=True)
+def _echomq_isolation(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Once a project has named its application, keep each test and its other fixtures away from the real server."""
+    definitions = request._fixturemanager.getfixturedefs("echomq_application", request.node) or ()  # noqa: SLF001 - no public API
+    with ExitStack() as stack:
+        if len(definitions) > 1:
+            from echomq.connector.isolation import ACTIVE_OVERRIDES, block_real_servers
+
+            # A fixture with a wider scope may have chosen a server, and each parameter may be another application.
+            if ACTIVE_OVERRIDES or (definitions[-1].params and "echomq_application" not in request.fixturenames):
+                stack.enter_context(block_real_servers())
+            else:
+                request.getfixturevalue(
+                    "echomq_real_app" if "echomq_real_app" in request.fixturenames else "echomq_app"
+                )
+        yield

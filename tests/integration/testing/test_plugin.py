@@ -74,6 +74,54 @@ def test_echomq_app_is_empty_for_each_test(project: pytest.Pytester) -> None:
 
 
 @pytest.mark.slow
+def test_no_test_reaches_the_real_server(project: pytest.Pytester) -> None:
+    """The application's own server does not exist, so an enqueue there would fail."""
+    project.makepyfile(
+        test_without_fixture="""
+        import pytest
+        from echomq import EchoMQ
+        from echomq.errors import ValidationError
+        from echomq.testing import memory_app
+        from tasks import app, sign_up, welcome
+
+        @pytest.fixture
+        def user():
+            sign_up(1)
+
+        def test_plain():
+            assert sign_up(1).status().state == "pending"
+
+        def test_earlier_fixture(user, echomq_app):
+            echomq_app.assert_enqueued_once(welcome, 1)
+
+        class TestWiderScope:
+            @pytest.fixture(scope="class")
+            @classmethod
+            def shared(cls):
+                with memory_app(app) as test:
+                    yield test
+
+            def test_keeps_its_server(self, shared):
+                sign_up(2)
+                assert len(shared.drain().for_task(welcome)) == 1
+
+        class TestParameters:
+            @pytest.fixture(params=[1, 2])
+            def echomq_application(self):
+                return app
+
+            def test_is_refused(self):
+                with pytest.raises(ValidationError):
+                    sign_up(1)
+
+            def test_asks(self, user, echomq_app):
+                echomq_app.assert_enqueued_once(welcome, 1)
+        """
+    )
+    project.runpytest_subprocess(*OPTIONS).assert_outcomes(passed=6)
+
+
+@pytest.mark.slow
 def test_tracebacks_show_only_user_code(project: pytest.Pytester) -> None:
     project.makepyfile(
         """
