@@ -26,7 +26,8 @@ import traceback
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import lru_cache
+from functools import lru_cache, partial
+from itertools import compress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, cast, overload
 from urllib.parse import quote, quote_plus, unquote
@@ -77,6 +78,9 @@ _MAX_COMPARISONS: Final = 2_000_000  # Each character is compared once for each 
 _COMPARISONS_PER_TEXT: Final = 10
 # A declared secret of up to this many characters is only hidden where it is a whole word.
 _MAX_WORD_LENGTH: Final = 3
+# So is a value of only letters, such as `time`, up to these lengths if it is declared and if it is guessed.
+_MAX_DECLARED_LETTERS: Final = 7
+_MAX_GUESSED_LETTERS: Final = _FRAGMENT_LENGTH - 1
 # Cutting a value can change how this many characters before the cut are shown, even if each has been escaped.
 _CUT_MARGIN: Final = 1024
 _MAX_CUT_LENGTH: Final = 64 * 1024
@@ -174,6 +178,18 @@ _LABEL: Final = re.compile(
 _PAIR_START: Final = re.compile(r"""[(\[]b?\\*["']\Z""")
 _SECRET_HEADERS: Final = ("authorization", "cookie")
 _EXCEPTION_NAME: Final = re.compile(r"\w*(Error|Exception|Warning)|(Invalid|Expired|Missing|Bad|No)[A-Z]\w*")
+# An exception's class in text, with its module: a name such as `ReadError`, or any dotted name that begins an error.
+_ERROR_CLASS: Final = re.compile(
+    r"""
+    (?<![\w.<>]) (?:[\w<>]++\.)*+ ([A-Z]\w*+) (?:(?<=Error)|(?<=Exception)|(?<=Group)|(?<=Exit)|(?<=Interrupt))
+    | (?:^|(?<=:\ )) (?:[\w<>]++\.)++ ([A-Z]\w*+) (?=:\ |$)
+    """,
+    re.VERBOSE | re.MULTILINE,
+)
+_ERROR_NAME: Final = re.compile(r"[A-Z][A-Za-z]*Error")
+# An escape that ends in a letter, such as `\n`, `%3A` or a terminal's color.
+_ESCAPE_END: Final = re.compile(r"(?:\\(?:[a-z]|x\w\w|u\w{4})|%\w\w|\[[\d;]*m)\Z")
+_MAX_ESCAPE_LENGTH: Final = 16
 _QUOTED_VALUE: Final = re.compile(r"""b?(\\{0,7}["'])(?P<value>(?:(?!\1)(?:\\.|.))*+)""")
 _QUERY_VALUE: Final = re.compile(r"""[^\s&#"']*+""")
 _HEADER_VALUE: Final = re.compile(r"""(?:="[^"\n]*+"|[^\r\n"'])*+""")
@@ -212,14 +228,18 @@ class SecretValues:
     """Finds the values of a job's `Secret` arguments in text, even if they are quoted or URL-encoded. Internal.
 
     Messages are often cut short, so any 12 consecutive characters of a secret (a *fragment*) are hidden. A secret of
-    up to three characters is only hidden where it is a whole word.
+    up to three characters is only hidden where it is a whole word, and one of up to `max_letters` letters is not hidden
+    inside a longer word. The name of an exception class stays readable, unless it is the secret.
 
     The cost is bounded. If the secrets are too large to index, or a value is too large to search, `hide` returns
     `NOT_SEARCHED` instead. With `is_sparse`, twelve times as much fits into the index, but up to 11 characters at the
     ends of a partial quote can stay visible.
     """
 
-    def __init__(self, values: Iterable[object] = (), *, is_sparse: bool = False) -> None:
+    def __init__(
+        self, values: Iterable[object] = (), *, is_sparse: bool = False, max_letters: int = _MAX_DECLARED_LETTERS
+    ) -> None:
+        self._max_letters = max_letters
         fragments = _index_fragments(values, is_sparse=is_sparse)
         self._is_too_large, self._by_length = fragments is None, fragments or {}
         self._is_empty = fragments == {}
@@ -231,13 +251,15 @@ class SecretValues:
         """Return a copy of text or nested data in which the secrets are replaced by `REDACTED`."""
         if self._is_empty:
             return value
-        return cast("T", _SecretSearch(self._by_length, is_too_large=self._is_too_large).hide(value, 0))
+        search = _SecretSearch(self._by_length, self._max_letters, is_too_large=self._is_too_large)
+        return cast("T", search.hide(value, 0))
 
 
 class _SecretSearch:
     """One call of `SecretValues.hide`, with its budget of comparisons."""
 
-    def __init__(self, by_length: dict[int, set[str]], *, is_too_large: bool) -> None:
+    def __init__(self, by_length: dict[int, set[str]], max_letters: int, *, is_too_large: bool) -> None:
+        self._max_letters = max_letters
         self._by_length = by_length
         self._is_too_large = is_too_large
         self._min_length = min(by_length, default=1)
@@ -270,15 +292,34 @@ class _SecretSearch:
             if len(fragments) < min(len(text), _FEW_FRAGMENTS) and not any(map(text.__contains__, fragments)):
                 continue
             for start in range(len(text) - length + 1):
-                if text[start : start + length] in fragments and (
-                    length > _MAX_WORD_LENGTH or _is_whole_word(text, start, start + length)
-                ):
+                if text[start : start + length] in fragments and self._is_quote(text, start, start + length):
                     is_hidden[start : start + length] = b"\1" * length
         if 1 not in is_hidden:
             return text
+        _show_error_classes(text, is_hidden)
         # Keep each run of unmarked characters, and replace each run of marked characters with one `REDACTED`.
         runs = re.finditer(rb"(\0+)|\x01+", is_hidden)
         return "".join(text[run.start() : run.end()] if run[1] else REDACTED for run in runs)
+
+    def _is_quote(self, text: str, start: int, end: int) -> bool:
+        """Return whether a fragment in a text is a secret, as opposed to a part of another word."""
+        if end - start <= _MAX_WORD_LENGTH:
+            is_in_word: Callable[[str], bool] = str.isalnum
+        elif end - start <= self._max_letters and _is_letters(text[start:end]):
+            is_in_word = _is_letters
+        else:
+            return True
+        before = text[max(start - _MAX_ESCAPE_LENGTH, 0) : start]
+        return not is_in_word(text[end : end + 1]) and not (is_in_word(before[-1:]) and not _ESCAPE_END.search(before))
+
+
+def _show_error_classes(text: str, is_hidden: bytearray) -> None:
+    """Unmark the names of exception classes that only share some words with a secret, as `RuntimeError` with `time`."""
+    for found in _ERROR_CLASS.finditer(text):
+        start, end = found.span()
+        is_quoted = 0 not in is_hidden[found.start(found.lastindex or 0) : end]
+        if not (is_quoted or any(map(str.isdigit, compress(found[0], is_hidden[start:end])))):
+            is_hidden[start:end] = bytes(end - start)
 
 
 def _index_fragments(values: Iterable[object], *, is_sparse: bool) -> dict[int, set[str]] | None:
@@ -337,11 +378,13 @@ class _Quotes(NamedTuple):
 
     @classmethod
     def of(cls, values: Sequence[object]) -> Self:
-        """Index the values."""
+        """Index the values, except for the name of an exception class, as in `reason_key="TimeoutError"`."""
+        values = [value for value in values if not (isinstance(value, str) and _ERROR_NAME.fullmatch(value))]
         is_sparse = sum(len(value) for value in values if isinstance(value, str | bytes)) > _MAX_SECRET_LENGTH
         words = [value for value in values if isinstance(value, str) and value.isalnum()]
         phrases = [value for value in values if not (isinstance(value, str) and value.isalnum())]
-        return cls(SecretValues(phrases, is_sparse=is_sparse), SecretValues(words, is_sparse=is_sparse))
+        index = partial(SecretValues, is_sparse=is_sparse, max_letters=_MAX_GUESSED_LETTERS)
+        return cls(index(phrases), index(words))
 
     def redact(self, values: Mapping[str, Any]) -> dict[str, Any]:
         """Apply `redact` to named values, and hide the quotes in them."""
@@ -669,8 +712,8 @@ def _is_mask(shown: object, value: object) -> bool:
     return isinstance(shown, str) and isinstance(value, str) and shown != value and len(value.split(maxsplit=1)) == 1
 
 
-def _is_whole_word(text: str, start: int, end: int) -> bool:
-    return not (text[max(start - 1, 0) : start].isalnum() or text[end : end + 1].isalnum())
+def _is_letters(text: str) -> bool:
+    return text.isascii() and text.isalpha()  # Some other scripts put no spaces between words.
 
 
 def _copy(value: Any) -> Any:

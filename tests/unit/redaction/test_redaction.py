@@ -84,6 +84,39 @@ def test_hidden_argument_is_hidden_where_it_is_quoted(arguments: dict[str, Any],
     assert bind(arguments).text("t", "error", re.sub("[«»]", "", marked)) == re.sub("«[^»]*»", REDACTED, marked)
 
 
+@pytest.mark.parametrize("hook", [None, lambda _, values: values])
+@pytest.mark.parametrize(
+    ("arguments", "marked"),
+    [
+        ({"status_key": "time"}, "RuntimeError: a timeout at runtime, not in «time»"),
+        ({"status_key": "connection"}, "OSError: no connections after the disconnection"),
+        ({"status_key": "Error"}, "KeyError: «Error»"),
+        ({"status_key": "TimeoutError"}, "TimeoutError"),
+        ({"route_key": "shop.payments.charge"}, "compensated: shop.payments.Declined: by «shop.payments.charge»"),
+        ({"url": "redis://:redis@host"}, "redis.exceptions.ConnectionError: wrong «redis»"),
+        ({"password": "Operational"}, "MySQLdb.OperationalError: «Operational»\nraise OperationalError(code)"),
+        ({"password": "sesame"}, r"a\n«sesame» a%3A«sesame» \u00eb«sesame» 密«sesame»谢 pw_«sesame»1 [31m«sesame»"),
+        ({"password": "hunter2"}, "ada«hunter2»x\nv1.«hunter2».Key\nA«hunter2»Error"),
+        ({"password": "Swordfish"}, "db.«Swordfish»"),
+        ({"password": "correcthorsebattery"}, "ada«correcthorsebattery»x"),
+    ],
+)
+def test_hidden_value_garbles_no_other_word(arguments: dict[str, Any], marked: str, hook: Any) -> None:
+    shown = bind(arguments, hook).text("t", "error", re.sub("[«»]", "", marked))
+    assert shown == re.sub("«[^»]*»", REDACTED, marked)
+
+
+def test_declared_secret_is_hidden_in_more_places_than_a_guessed_one() -> None:
+    secrets = redaction.SecretValues(["time", "swordfish", "TrialAndError"])
+    shown = secrets.hide("RuntimeError: timeout for adaswordfish and TrialAndError")
+    assert shown == f"RuntimeError: timeout for ada{REDACTED} and {REDACTED}"
+
+
+def test_search_for_error_classes_takes_linear_time() -> None:
+    for unit in ("a.", "A", ": a.", "<", "A.", "a.A\n"):
+        assert "hunter2" not in redaction.SecretValues(["hunter2"]).hide(f"{unit * 50_000} hunter2")
+
+
 def test_mask_of_a_hook_stays_and_the_value_is_hidden_elsewhere() -> None:
     def hook(_task: str | None, values: dict[str, Any]) -> dict[str, Any]:
         return {name: f"a***{value[3:]}" if name == "to" else value for name, value in values.items()}
