@@ -410,7 +410,7 @@ class Redactor:
         self.find_declared = find_declared
         self.secret_paths: frozenset[str] = frozenset()
         self.secrets = NO_SECRETS
-        self.matches_hidden_words = False
+        self.is_for_erasure = False
         self._read_inputs: JobInputs = tuple
         self._withheld: Collection[str] = ()
         self._quotes: dict[bool, _Quotes] = {}  # With and without the hook.
@@ -437,10 +437,11 @@ class Redactor:
     def for_erasure(self) -> Self:
         """Return a copy for the search that selects the jobs to erase.
 
-        With this copy, the filter `contains:` also matches whole words in hidden values. Nothing more is shown.
+        With this copy, a filter ignores letter case, and `contains:` also matches whole words in hidden values. Nothing
+        more is shown.
         """
         wider = copy.copy(self)
-        wider.matches_hidden_words = True
+        wider.is_for_erasure = True
         return wider
 
     def arguments(self, task: str | None, arguments: Mapping[str, Any]) -> dict[str, Any]:

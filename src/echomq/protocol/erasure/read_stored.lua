@@ -3,8 +3,8 @@
 -- Keys:
 --   base   the queue's key prefix
 -- Args:
---   name   `history`, `workflow:<id>`, `tags:due`, `tags:done`, `notices:discards` or `flow:rejected`
---   start  the number of items to skip
+--   name   `history`, `workflow:<id>`, `tags:due`, `tags:done`, `outputs:sizes`, `notices:discards` or `flow:rejected`
+--   start  the number of items to skip, or the cursor of `outputs:sizes`
 -- Reply:
 --   `[next, [[value, ...], ...]]`: pass `next` as `start` until it is 0
 --
@@ -15,6 +15,7 @@
 -- - `workflow:<id>`: `[definition, status, job, outcome]` for each node of the workflow's graph.
 -- - `tags:due` and `tags:done`: `[member]`, where the member is a job's tags and id. It is `[member, "exists"]` if the
 --   job still has its hash, a result, output or a *tombstone*, which is the record of a cancelled job.
+-- - `outputs:sizes`: `[id]` for each job that has output. The hash is scanned, so the size of a page varies.
 -- - Any other key is a list, and has `[entry]` for each entry.
 --
 -- Lists and sorted sets lose entries at their start, which would make a reader skip items. They are therefore read from
@@ -61,6 +62,16 @@ local function read_node(offset)
   local i = first + offset
   local definition, status, job, outcome = unpack(read_key('HMGET', key, 'd' .. i, 's' .. i, 'p' .. i, 'r' .. i))
   return definition and { definition, status or '', job or '', outcome or '' }
+end
+
+if name == 'outputs:sizes' then
+  local page, items = read_key('HSCAN', key, start, 'COUNT', PAGE_SIZE), {}
+  for i = 1, #page[2], 2 do
+    if page[2][i] ~= 'total' then
+      items[#items + 1] = { page[2][i] }
+    end
+  end
+  return { tonumber(page[1]), items }
 end
 
 local read_item

@@ -8,12 +8,12 @@ nobody can guess a secret by searching for it.
 import json
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -26,6 +26,7 @@ from echomq._utils.validation import Duration, check_number, check_type, to_ms
 from echomq.engine.tasks.options.job_tags import to_text
 from echomq.engine.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState
 from echomq.errors import DecodeError, InvalidOptionError
+from echomq.features.admin.search.text import TextSearch
 from echomq.features.history.record import JobRecord, error_group, last_error, summarize_error
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.tags import check_tags
@@ -71,6 +72,8 @@ class JobFilter:
 
     Redacted values and arguments above 1 MiB never match, although the time that a search takes may still let someone
     guess a redacted value. Arguments without a name form a list called `*`, as in `*.0=7`.
+
+    An erasure ignores letter case in `args`, `contains` and `error`, and `contains` covers more data. See `Bulk.erase`.
 
     Attributes:
         queues: Any of these queues. By default, all registered ones.
@@ -287,10 +290,18 @@ def _check_arguments(arguments: Mapping[str, object]) -> dict[str, str]:
     return texts
 
 
+class Content(NamedTuple):
+    """A value of a job that its `JobRecord` lacks. `name` is what a redactor's hook calls it, such as `output`."""
+
+    name: str
+    value: object
+
+
 class FilterMatcher:
     """Applies a filter, except for its queues, at the Unix time `now_ms`. It only sees what `redactor` allows.
 
     Attributes:
+        contains: The search for the filter's `contains`, if it has that condition.
         needles: Substrings with which the server rules out uncompressed payloads without decoding them. Each pair is a
             value's JSON and msgpack spelling, and a matching payload contains at least one spelling of every pair.
             The pair `(b"", text)` instead means that a matching payload lacks `text`.
@@ -299,7 +310,10 @@ class FilterMatcher:
     def __init__(self, job_filter: JobFilter, *, now_ms: int, redactor: Redactor) -> None:
         self.filter = job_filter
         self._redactor = redactor
-        self._arguments = [(parse_path(path), str(value)) for path, value in job_filter.args.items()]
+        search = partial(TextSearch, is_loose=redactor.is_for_erasure)
+        self._arguments = [(parse_path(path), search(str(value))) for path, value in job_filter.args.items()]
+        self.contains = None if job_filter.contains is None else search(job_filter.contains)
+        self._error = None if job_filter.error is None else search(job_filter.error)
         min_age, max_age = job_filter.min_age, job_filter.max_age
         self._latest_s = math.inf if min_age is None else (now_ms - to_ms("min_age", min_age)) / 1000
         self._earliest_s = -math.inf if max_age is None else (now_ms - to_ms("max_age", max_age)) / 1000
@@ -307,7 +321,8 @@ class FilterMatcher:
             self._earliest_s = max(self._earliest_s, job_filter.since.timestamp())
         if job_filter.until is not None:
             self._latest_s = min(self._latest_s, job_filter.until.timestamp())
-        texts = [*(text for _, text in self._arguments), job_filter.external_id, job_filter.task]
+        values = () if redactor.is_for_erasure else job_filter.args.values()  # The server only finds exact text.
+        texts = [*map(str, values), job_filter.external_id, job_filter.task]
         self.needles = [pair for text in texts if text for pair in _find_needles(text)]
         if job_filter.without and _SAFE_TEXT.fullmatch(job_filter.without):
             self.needles.append((b"", f'"{job_filter.without}":'.encode()))
@@ -319,8 +334,8 @@ class FilterMatcher:
         # A payload that mentions zlib may be compressed, which would hide the needles.
         return not payload or b"zlib" in payload or all(a in payload or b in payload for a, b in self.needles)
 
-    def matches(self, job: JobRecord) -> bool:
-        """Return whether a job meets the conditions."""
+    def matches(self, job: JobRecord, contents: Sequence[Content] = ()) -> bool:
+        """Return whether a job meets the conditions. The condition `contains` also searches `contents`."""
         wanted = self.filter
         max_attempts = math.inf if wanted.max_attempts is None else wanted.max_attempts
         moment = job.finished_at or job.enqueued_at
@@ -335,35 +350,37 @@ class FilterMatcher:
             and (not wanted.tags or self._has_tags(job))
             and (wanted.external_id is None or wanted.external_id == job.external_id)
             and (wanted.group is None or wanted.group == error_group(job.task, summarize_error(job, self._redactor)))
-            and (wanted.error is None or self._has_error(job, wanted.error))
+            and (self._error is None or self._has_error(job, self._error))
             and (wanted.without is None or self._lacks_argument(job, wanted.without))
             and (not self._arguments or self._has_arguments(job))
-            and (wanted.contains is None or self._contains(job, wanted.contains))
+            and (self.contains is None or self._contains(job, self.contains, contents))
         )
 
-    def _contains(self, job: JobRecord, text: str) -> bool:
+    def _contains(self, job: JobRecord, search: TextSearch, contents: Sequence[Content]) -> bool:
         """Search the raw values first, which rules out most jobs, and then only what the redactor shows of them."""
         arguments, headers, results = job.display_arguments or {}, job.headers, _decode_results(job)
         errors = [job.error, *(attempt.error for attempt in job.attempts)]
-        found = [piece for piece in _list_texts([arguments, headers, results, errors]) if text in piece]
-        if not found:
+        raw = [arguments, headers, results, errors, [content.value for content in contents]]
+        if not search.is_in(raw):
             return False
         # An erasure has to find the jobs that contain a secret too, but only if the filter has whole words of it.
-        if self._redactor.matches_hidden_words and any(_has_whole_words(piece, text) for piece in found):
+        if self._redactor.is_for_erasure and search.is_whole_in(raw):
             return True
         redactor, task = redactor_for(job.payload, self._redactor), job.task
         shown = [redactor.value(task, "result", result) for result in results]
+        shown += [redactor.value(task, name, value) for name, value in contents]
         shown += [redactor.text(task, "error", error) for error in errors]
-        shown += [redactor.arguments(task, arguments), redactor(task, headers)]
-        return any(text in piece for piece in _list_texts(shown))
+        return search.is_in([*shown, redactor.arguments(task, arguments), redactor(task, headers)])
 
     def _has_tags(self, job: JobRecord) -> bool:
         # Tags are stored in the payload. Without a payload, only the first tag is known, whose index led to the job.
         return {*self.filter.tags} <= {*(self.filter.tags[:1] if job.payload is None else job.tags)}
 
-    def _has_error(self, job: JobRecord, text: str) -> bool:
+    def _has_error(self, job: JobRecord, search: TextSearch) -> bool:
         error = last_error(job)
-        return text in error and text in redactor_for(job.payload, self._redactor).text(job.task, "error", error)
+        return search.is_in_text(error) and search.is_in_text(
+            redactor_for(job.payload, self._redactor).text(job.task, "error", error)
+        )
 
     def _lacks_argument(self, job: JobRecord, name: str) -> bool:
         return (arguments := job.display_arguments) is not None and name not in arguments
@@ -375,10 +392,10 @@ class FilterMatcher:
         )
 
     def _are_equal(self, arguments: Mapping[str, object]) -> bool:
-        for path, text in self._arguments:
+        for path, search in self._arguments:
             value = get_path(arguments, path, _MISSING)
             items = value if isinstance(value, list | tuple | set | frozenset) else [value]
-            if value is _MISSING or text == REDACTED or text not in map(to_text, items):
+            if value is _MISSING or search.equals(REDACTED) or not any(map(search.equals, items)):
                 return False
         return True
 
@@ -393,27 +410,6 @@ def _decode_results(job: JobRecord) -> list[object]:
         with suppress(DecodeError):
             results.append(decode_stored_result(result))
     return results
-
-
-def _list_texts(value: object) -> Iterator[str]:
-    """Yield the keys and single values within a value, apart from the placeholders of hidden ones."""
-    stack = [value]
-    while stack:
-        if isinstance(part := stack.pop(), Mapping):
-            stack += part.items()
-        elif isinstance(part, list | tuple | set | frozenset):
-            stack += part
-        elif part is not None:
-            whole = part.decode(errors="replace") if isinstance(part, bytes) else to_text(part) or ""
-            yield from whole.split(REDACTED)
-
-
-def _has_whole_words(whole: str, text: str) -> bool:
-    """Return whether `text` occurs in `whole` as whole words. With parts, a secret could be guessed letter by letter.
-
-    In quoted text, a newline or tab is written as a backslash and a letter, so a word can also start after that.
-    """
-    return re.search(rf"(?:(?<![\w-])|(?<=\\[nrt])){re.escape(text)}(?![\w-])", whole, re.ASCII) is not None
 
 
 def _has_run_on(job: JobRecord, worker: str) -> bool:

@@ -22,7 +22,7 @@ import msgspec
 from echomq._utils.errors import WrongTypeError
 from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
 from echomq.errors import EchoMQError
-from echomq.features.admin.bulk.erasure.plan import ErasurePlan, clean_audit_entry, searched_values
+from echomq.features.admin.bulk.erasure.plan import ErasurePlan, clean_audit_entry, mentions_searched_value
 from echomq.features.admin.bulk.erasure.survey_aio import AsyncSources, read_items
 from echomq.features.admin.bulk.selection import BulkRequest
 from echomq.features.admin.search.filters import JobFilter
@@ -129,5 +129,5 @@ async def _erase_mentions(sources: AsyncSources, wanted: JobFilter | None, plan:
     with suppress(msgspec.DecodeError):
         text = str(msgspec.json.decode(run, type=dict).get("filter")) if isinstance(run, bytes) else ""
     text = sources.keyring.decrypt_text(text, b"bulk", NO_OWNER)
-    if plan.is_quoted_in(text) or any(value in text for value in searched_values(wanted)):
+    if plan.is_quoted_in(text) or mentions_searched_value(text, wanted):
         await sources.command("DEL", key, key=key)

@@ -22,6 +22,7 @@ from echomq.engine.tasks.batch import ITEM_PARAMETER
 from echomq.engine.tasks.options.job_tags import to_text
 from echomq.errors import DecodeError, ValidationError
 from echomq.features.admin.search.filters import JobFilter, mask_filter
+from echomq.features.admin.search.text import TextSearch
 from echomq.features.audit.entries import AuditEntry
 from echomq.features.history.record import JobRecord
 from echomq.protocol.ids import JobId
@@ -64,8 +65,7 @@ _BATCHES: Final = (
 _ENQUEUED: Final = "The jobs that an erased job has enqueued are only erased if they match too."
 _WITHOUT_LANE: Final = "They lack its lane if they are unique, or if the task enqueued them from a thread of its own."
 _HIDDEN: Final = (
-    "A search does not see steps, output, or results that the history has left out. Select such a job by its id, tag"
-    " or lane. A hidden secret is only found if the contains: condition has all of it."
+    "Only contains: searches steps and output. A hidden secret is only found if that condition has all of it."
 )
 
 
@@ -164,7 +164,7 @@ class ErasurePlan:
     def is_quoted_in(self, filter_text: str) -> bool:
         """Return whether the text of a filter searches for a tag or an argument of the selected jobs."""
         with suppress(ValidationError):
-            return not self.values.isdisjoint(searched_values(JobFilter.parse(filter_text)))
+            return not self.values.isdisjoint(_searched_values(JobFilter.parse(filter_text)))
         return False
 
     def tags_of(self, keys: QueueKeys, *job_ids: JobId) -> list[bytes]:
@@ -197,7 +197,12 @@ def _list_texts(value: object) -> list[str]:
     return [text for part in list_parts(value) if (text := to_text(part))]
 
 
-def searched_values(wanted: JobFilter | None) -> list[str]:
+def mentions_searched_value(text: str, wanted: JobFilter | None) -> bool:
+    """Return whether something that an operator has typed has a value that an erasure searches for."""
+    return any(TextSearch(value, is_loose=True).is_in_text(text) for value in _searched_values(wanted))
+
+
+def _searched_values(wanted: JobFilter | None) -> list[str]:
     """Return the parts of a filter that are data of jobs."""
     values = (*wanted.tags, *wanted.args.values(), wanted.contains, wanted.error) if wanted else ()
     return [str(value) for value in values if value]
@@ -215,7 +220,7 @@ def clean_audit_entry(
     text, fields = " ".join(entry.target.values()), msgspec.json.decode(stored)
     lane = f"lane:{wanted.lane}" if wanted and wanted.lane else None
     is_related = any(word == lane or JobId.from_server(word.encode()) in plan.jobs for word in text.split())
-    is_related |= any(value in text for value in searched_values(wanted))
+    is_related |= mentions_searched_value(text, wanted)
     for name, value in entry.target.items():
         if name in ("reason", "key") and (is_related or value in plan.values):
             del fields["target"][name]

@@ -11,10 +11,10 @@ precede or outlast all of these: in its *node* of a workflow, in the tag index, 
 Matching a job and adding it to the plan both decode its arguments, so the async client does that in a thread.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import compress, product
+from itertools import compress, product, repeat
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -26,11 +26,12 @@ from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.states import JobState
 from echomq.errors import EchoMQError, ProtocolError
+from echomq.features.admin.bulk.erasure.contents_aio import AsyncContentSearch
 from echomq.features.admin.bulk.erasure.plan import ErasurePlan, Node, Target
 from echomq.features.admin.bulk.preview import fingerprint_id
 from echomq.features.admin.bulk.selection import BulkPhase, BulkProgress, BulkRequest, after_scan, row_state
 from echomq.features.admin.inspection.inspector_aio import AsyncInspector
-from echomq.features.admin.search.filters import FilterMatcher, JobFilter
+from echomq.features.admin.search.filters import Content, FilterMatcher, JobFilter
 from echomq.features.admin.search.results import JobScan, ListedJob
 from echomq.features.history.lookup_aio import AsyncHistory
 from echomq.features.history.record import JobRecord, is_tombstone, record_from_row
@@ -147,6 +148,9 @@ class AsyncSurvey:
         """Return the same `QueueKeys` object each time for one shard, because the plan compares these objects."""
         return self._keys.setdefault(keys.base, keys)
 
+    def _shard_of(self, listed: ListedJob) -> QueueKeys:
+        return self._intern(QueueKeys(listed.record.queue, self._sources.namespace, listed.shard))
+
     def _add(self, job: JobRecord, target: Target) -> None:
         plan = self._plan
         if job.job_id in self._seen or len(plan.jobs) == self._request.limit:
@@ -166,31 +170,41 @@ class AsyncSurvey:
         progress = self._progress
         self._progress = after_scan(progress, JobScan((), progress.scanned, progress.total, None), jobs, reasons)
 
-    def _matches(self, job: JobRecord) -> bool:
-        if self._matcher is None or not (job.payload or job.lane):
+    def _matches(self, job: JobRecord, contents: Sequence[Content] = ()) -> bool:
+        if self._matcher is None or not (job.payload or job.lane or contents):
             return job.job_id in self._ids
         queues = self._matcher.filter.queues
-        return (not queues or job.queue in queues) and self._matcher.matches(job)
+        return (not queues or job.queue in queues) and self._matcher.matches(job, contents)
 
     async def _find_by_filter(self, wanted: JobFilter) -> AsyncIterator[BulkProgress]:
         """Add the jobs that match, and count those whose arguments cannot be compared."""
         matcher = partial(FilterMatcher, now_ms=await self._sources.now_ms(), redactor=self._redactor)
         exact, unreadable = matcher(wanted), set[JobId]()
+        search = exact.contains and AsyncContentSearch(self._runner, exact.contains.is_in)
+        if search:
+            for keys in self._plan.shards:
+                await search.search_outputs(keys)
+                yield self._progress
+        only_output = {**search.outputs} if search else {}
 
-        def add_matches(jobs: Sequence[ListedJob]) -> None:
-            for listed in jobs:
-                if not (wanted.contains or wanted.args) or exact.matches(listed.record):
-                    keys = self._intern(QueueKeys(listed.record.queue, self._sources.namespace, listed.shard))
-                    self._add(listed.record, Target([keys], row_state(listed.record) if wanted.states else None))
-                elif listed.record.display_arguments is None and not is_tombstone(listed.record):
-                    unreadable.add(listed.record.job_id)
+        def add_matches(jobs: Sequence[tuple[QueueKeys, JobRecord]], found: Iterable[Sequence[Content]]) -> None:
+            for (keys, job), contents in zip(jobs, found, strict=False):
+                only_output.pop(job.job_id, None)
+                if not (wanted.contains or wanted.args) or exact.matches(job, contents):
+                    self._add(job, Target([keys], row_state(job) if wanted.states else None))
+                elif job.display_arguments is None and not is_tombstone(job):
+                    unreadable.add(job.job_id)
 
         # Scan without the conditions on the jobs' data, and apply those in `add_matches`. Otherwise a job whose
         # arguments cannot be read would be left out unnoticed.
         async for scan in self._scan(matcher(replace(wanted, contains=None, args={}))):
-            await AsyncWaits.for_call(partial(add_matches, scan.jobs))
+            jobs = [(self._shard_of(listed), listed.record) for listed in scan.jobs]
+            await AsyncWaits.for_call(partial(add_matches, jobs, await search.search(jobs) if search else repeat(())))
             self._progress = after_scan(self._progress, scan, (), ())
             yield self._progress
+        for job_id, (keys, contents) in only_output.items():
+            if await _select(partial(self._matches, contents=contents), [job := _describe(keys, job_id)]):
+                self._add(job, Target([keys]))
         self._plan.gaps["unreadable"] = len(unreadable - self._seen)
 
     async def _scan(self, matcher: FilterMatcher) -> AsyncIterator[JobScan]:

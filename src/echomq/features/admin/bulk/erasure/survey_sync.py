@@ -12,10 +12,10 @@ precede or outlast all of these: in its *node* of a workflow, in the tag index, 
 Matching a job and adding it to the plan both decode its arguments, so the async client does that in a thread.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import compress, product
+from itertools import compress, product, repeat
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -27,11 +27,12 @@ from echomq.engine.session.runner_sync import SyncCallRunner, run_or_raise
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.states import JobState
 from echomq.errors import EchoMQError, ProtocolError
+from echomq.features.admin.bulk.erasure.contents_sync import SyncContentSearch
 from echomq.features.admin.bulk.erasure.plan import ErasurePlan, Node, Target
 from echomq.features.admin.bulk.preview import fingerprint_id
 from echomq.features.admin.bulk.selection import BulkPhase, BulkProgress, BulkRequest, after_scan, row_state
 from echomq.features.admin.inspection.inspector_sync import Inspector
-from echomq.features.admin.search.filters import FilterMatcher, JobFilter
+from echomq.features.admin.search.filters import Content, FilterMatcher, JobFilter
 from echomq.features.admin.search.results import JobScan, ListedJob
 from echomq.features.history.lookup_sync import History
 from echomq.features.history.record import JobRecord, is_tombstone, record_from_row
@@ -146,6 +147,9 @@ class SyncSurvey:
         """Return the same `QueueKeys` object each time for one shard, because the plan compares these objects."""
         return self._keys.setdefault(keys.base, keys)
 
+    def _shard_of(self, listed: ListedJob) -> QueueKeys:
+        return self._intern(QueueKeys(listed.record.queue, self._sources.namespace, listed.shard))
+
     def _add(self, job: JobRecord, target: Target) -> None:
         plan = self._plan
         if job.job_id in self._seen or len(plan.jobs) == self._request.limit:
@@ -165,31 +169,41 @@ class SyncSurvey:
         progress = self._progress
         self._progress = after_scan(progress, JobScan((), progress.scanned, progress.total, None), jobs, reasons)
 
-    def _matches(self, job: JobRecord) -> bool:
-        if self._matcher is None or not (job.payload or job.lane):
+    def _matches(self, job: JobRecord, contents: Sequence[Content] = ()) -> bool:
+        if self._matcher is None or not (job.payload or job.lane or contents):
             return job.job_id in self._ids
         queues = self._matcher.filter.queues
-        return (not queues or job.queue in queues) and self._matcher.matches(job)
+        return (not queues or job.queue in queues) and self._matcher.matches(job, contents)
 
     def _find_by_filter(self, wanted: JobFilter) -> Iterator[BulkProgress]:
         """Add the jobs that match, and count those whose arguments cannot be compared."""
         matcher = partial(FilterMatcher, now_ms=self._sources.now_ms(), redactor=self._redactor)
         exact, unreadable = matcher(wanted), set[JobId]()
+        search = exact.contains and SyncContentSearch(self._runner, exact.contains.is_in)
+        if search:
+            for keys in self._plan.shards:
+                search.search_outputs(keys)
+                yield self._progress
+        only_output = {**search.outputs} if search else {}
 
-        def add_matches(jobs: Sequence[ListedJob]) -> None:
-            for listed in jobs:
-                if not (wanted.contains or wanted.args) or exact.matches(listed.record):
-                    keys = self._intern(QueueKeys(listed.record.queue, self._sources.namespace, listed.shard))
-                    self._add(listed.record, Target([keys], row_state(listed.record) if wanted.states else None))
-                elif listed.record.display_arguments is None and not is_tombstone(listed.record):
-                    unreadable.add(listed.record.job_id)
+        def add_matches(jobs: Sequence[tuple[QueueKeys, JobRecord]], found: Iterable[Sequence[Content]]) -> None:
+            for (keys, job), contents in zip(jobs, found, strict=False):
+                only_output.pop(job.job_id, None)
+                if not (wanted.contains or wanted.args) or exact.matches(job, contents):
+                    self._add(job, Target([keys], row_state(job) if wanted.states else None))
+                elif job.display_arguments is None and not is_tombstone(job):
+                    unreadable.add(job.job_id)
 
         # Scan without the conditions on the jobs' data, and apply those in `add_matches`. Otherwise a job whose
         # arguments cannot be read would be left out unnoticed.
         for scan in self._scan(matcher(replace(wanted, contains=None, args={}))):
-            SyncWaits.for_call(partial(add_matches, scan.jobs))
+            jobs = [(self._shard_of(listed), listed.record) for listed in scan.jobs]
+            SyncWaits.for_call(partial(add_matches, jobs, search.search(jobs) if search else repeat(())))
             self._progress = after_scan(self._progress, scan, (), ())
             yield self._progress
+        for job_id, (keys, contents) in only_output.items():
+            if _select(partial(self._matches, contents=contents), [job := _describe(keys, job_id)]):
+                self._add(job, Target([keys]))
         self._plan.gaps["unreadable"] = len(unreadable - self._seen)
 
     def _scan(self, matcher: FilterMatcher) -> Iterator[JobScan]:
