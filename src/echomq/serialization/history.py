@@ -11,9 +11,10 @@ the failed attempts in the row's field `failures`, and copies them here when the
 In a `StoredCompletion`, the id is binary, the start may be nil, and the attempt is the token minus the row's
 `unstarted_claims`. protocol/results/__init__.py describes the index of the batches.
 
-If a job has secret arguments, the worker writes `[redacted]` in their place in the payload and the journal, and leaves
-out a result that quotes one. The envelope's `v` becomes 2147483647, so that no worker runs a copy of the payload. Its
-`withheld` lists what tools must hide because it may quote a secret: `output`, and possibly `result`.
+If a job has secret arguments or credentials, the worker writes `[redacted]` in their place in the payload and the
+journal, and leaves out a result that quotes one. The envelope's `v` becomes 2147483647, so that no worker runs a copy
+of the payload. Its `withheld` lists what tools must hide because it may quote a secret: `output`, and possibly
+`result`.
 """
 
 import re

@@ -5,7 +5,8 @@ of such parameters. The CLI has no task definitions, so a job's payload lists th
 the argument of that name, or `*.1` for the second positional argument. `redactor_for` reads the values at those paths,
 so that they can also be hidden where they appear in other text, such as an error message.
 
-A completed job has no use for its secrets, so `remove_secrets` keeps them out of the history.
+A completed job has no use for its secrets, so `remove_secrets` keeps them out of the history. A parameter with a name
+such as `password` gets a path without being declared (see `credentials.py`).
 """
 
 import inspect
@@ -16,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from inspect import Parameter
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
@@ -33,14 +34,16 @@ from echomq._redaction import (
     select_secrets,
 )
 from echomq._utils.introspection import get_annotations, get_signature
+from echomq._utils.paths import get_path
 from echomq.errors import DecodeError, InvalidOptionError
 from echomq.serialization.codecs import Encoding, InvalidValueError, encode, split_map
+from echomq.serialization.credentials import drop_credentials, is_credential
 from echomq.serialization.envelope import MAX_DISPLAYED_BYTES, MAX_VERSION, decode_envelope, peek_task_name
 from echomq.serialization.hints import UnsupportedHintError, is_undefined, resolve_hint
 from echomq.serialization.models import is_pydantic_model
 from echomq.serialization.roundtrip import field_names
 from echomq.serialization.tags import TypeRegistry
-from echomq.serialization.values import ValueCodec, decode_stored_value
+from echomq.serialization.values import ValueCodec, decode_stored_arguments, decode_stored_value
 
 T = TypeVar("T")
 
@@ -64,9 +67,11 @@ Example:
 NOT_A_PARAMETER: Final = "contains a `Secret`, but only the arguments of a task can be hidden. Use the secret's id."
 
 _IN_SOURCE: Final = re.compile(r"\bSecret\[")
+_BY_POSITION: Final = re.compile(r"\*|(\*|args)\.\d+")
 _MAX_TYPES: Final = 10_000
 _MAX_SEARCHED_BYTES: Final = 128 * 1024  # Searching can take a second per MB.
 _MAX_SPLIT_DEPTH: Final = 4
+_MAX_CREDENTIAL_PATHS: Final = 10
 
 
 def is_secret(hint: object) -> bool:
@@ -106,14 +111,14 @@ def check_registered_class(cls: object) -> None:
 def stored_paths(
     parameters: Iterable[tuple[str, Any]], secret: frozenset[str], *, args: str = "*", kwargs: str = ""
 ) -> tuple[str, ...]:
-    """Return each path at which a secret parameter can be stored, whether it is passed by name or by position.
+    """Return each path at which a secret or a credential can be stored, whether it is passed by name or by position.
 
     `parameters` are pairs of a name and an `inspect.Parameter` kind. `args` and `kwargs` are the paths under which
-    positional and keyword arguments are stored.
+    positional and keyword arguments are stored. The path by position directly follows the path by name.
     """
     paths = []
     for position, (name, kind) in enumerate(parameters):
-        if name not in secret:
+        if name not in secret and not is_credential(name):
             continue
         if kind is Parameter.VAR_POSITIONAL:
             paths.append(args)
@@ -166,12 +171,14 @@ def remove_secrets(payload: bytes, declared: Sequence[str], secrets: SecretValue
     """
     with suppress(DecodeError, InvalidValueError, msgspec.MsgspecError, ValueError, RecursionError):
         envelope, encoding = decode_envelope(payload)
-        paths = sorted({*declared, *(envelope.secrets or ())})
+        paths = [*dict.fromkeys([*declared, *(envelope.secrets or ())])]
         stored = split_map(encoding, envelope.arguments(encoding, max_bytes=MAX_DISPLAYED_BYTES))
         arguments = {name: decode_stored_value(value, encoding) for name, value in stored.items()}
-        if all(value is None for value in select_secrets(arguments, paths)):
+        kept, credentials = drop_credentials(arguments)
+        if not ((passed := _name_secrets(arguments, paths)) or credentials):
             return payload
-        for name, value in hide_paths(arguments, paths).items():
+        paths += islice((path for path in credentials if path not in passed), _MAX_CREDENTIAL_PATHS)
+        for name, value in hide_paths(kept, passed).items():
             if (hidden := secrets.hide(value)) != arguments[name]:
                 stored[name] = msgspec.Raw(ValueCodec(Any, encoding, TypeRegistry()).encode(hidden))
         fields: dict[str, object] = {**split_map(encoding, payload), "args": stored, "secrets": paths, "v": MAX_VERSION}
@@ -183,6 +190,27 @@ def remove_secrets(payload: bytes, declared: Sequence[str], secrets: SecretValue
             fields["workflow"] = msgspec.structs.replace(envelope.workflow, previous=None)
         return encode(encoding, fields)
     return None
+
+
+def _name_secrets(arguments: Mapping[str, object], paths: Sequence[str]) -> dict[str, str]:
+    """Return the paths that have something to remove, each with the same argument's path by name if that is known."""
+    names = {}
+    for previous, path in pairwise(["*", *paths]):
+        name = previous if _BY_POSITION.fullmatch(path) and not _BY_POSITION.fullmatch(previous) else path
+        value = arguments if path == ALL_ARGUMENTS else get_path(arguments, tuple(path.split(".")))
+        is_flag = isinstance(value, bool) and is_credential(name.rpartition(".")[2])  # Such as `reset_password`.
+        if value not in (None, "") and not is_flag:
+            names[path] = name
+    return names
+
+
+def name_removed_secrets(payload: bytes | None) -> list[str]:
+    """Return the names of the arguments and fields that `remove_secrets` has removed from a payload."""
+    with suppress(DecodeError, msgspec.MsgspecError, ValueError, RecursionError):
+        envelope, encoding = decode_envelope(payload)
+        arguments = decode_stored_arguments(envelope.arguments(encoding), encoding)
+        return [name.removeprefix("kwargs.") for name in _name_secrets(arguments, envelope.secrets or ()).values()]
+    return []
 
 
 def find_withheld(payload: bytes | None) -> tuple[str, ...]:

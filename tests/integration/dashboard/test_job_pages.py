@@ -348,7 +348,7 @@ async def test_invalid_lane_setting_changes_nothing(app: EchoMQ, client: httpx.A
 @pytest.mark.parametrize("encoding", ["json", "msgpack"])
 async def test_redacts_arguments_headers_and_result(app: EchoMQ, encoding: Any) -> None:
     @app.task(name="login", queue="mail", result_ttl=60, encoding=encoding)
-    async def login(user: str, password: str, email: str) -> dict[str, str]:
+    async def login(user: str, pin: str, email: str) -> dict[str, str]:
         return {"subject": HOSTILE, "access_token": "s3cret"}
 
     job = await login.options(headers={"cookie": "s3cret", "source": "web"}).aenqueue("ada", "s3cret", "s3cret")

@@ -237,4 +237,4 @@ async def test_no_view_shows_a_hidden_argument_where_the_task_quotes_it(
     assert not {view: each for view, each in found.items() if each}
     assert not [view for view, text in shown.items() if "cannot use" not in text]
     assert cli("job list --count error:hunter2").stdout == "0\n"
-    assert "hunter2" in cli(f"job show {job.job_id} --reveal --json").data["last_error"]
+    assert f"{REDACTED} or zq81xkv0" in cli(f"job show {job.job_id} --reveal --json").data["last_error"]

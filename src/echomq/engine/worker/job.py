@@ -49,6 +49,7 @@ from echomq.protocol import Claimed
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
+from echomq.serialization.credentials import read_credentials
 from echomq.serialization.envelope import decode_envelope
 from echomq.serialization.secrets import list_secret_parts, read_inputs, read_secrets
 from echomq.serialization.tags import TypeRegistry
@@ -487,13 +488,14 @@ class ActiveJob(AttemptState):
         """Return the values both as they are stored and as the task receives them."""
         if use_cache and self._secret_parts is not None:
             return self._secret_parts
+        credentials = read_credentials(self.payload)
         if (request := self.request) is None:
-            return read_secrets(self.payload)[1]
+            return [*credentials, *read_secrets(self.payload)[1]]
         if not (request.definition.secret_paths or request.envelope.secrets):
-            return []
+            return credentials
         received = [getattr(request.arguments, name) for name in request.definition.schema.signature.secret_names]
         stored = read_secrets(self.payload, request.definition.secret_paths)[1]
-        return [*stored, *list_secret_parts([value for value in received if value is not msgspec.UNSET])]
+        return [*credentials, *stored, *list_secret_parts([value for value in received if value is not msgspec.UNSET])]
 
     @property
     def is_process_task(self) -> bool:

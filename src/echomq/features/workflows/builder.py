@@ -33,6 +33,7 @@ from echomq.features.workflows.handle import WorkflowBackend, WorkflowHandle, Wo
 from echomq.features.workflows.inputs import NodeFailure
 from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import Trigger
+from echomq.serialization.credentials import is_credential
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -582,6 +583,8 @@ def build_graph(workflow: Workflow[Any]) -> Graph:
 def _check_secret_inputs(definition: TaskDefinition, inputs: Iterable[OpenArgument]) -> None:
     paths = definition.secret_paths
     for argument in inputs:
+        if is_credential(argument.name) and argument.name not in definition.schema.signature.secret_names:
+            continue
         # A key such as `*2` is a position in `*args`, which the secret paths write as `*.2`, or as `*` for all.
         stored = (f"*.{argument.key[1:]}", "*") if argument.key.startswith("*") else (argument.key,)
         if any(path in paths for path in (*stored, ALL_ARGUMENTS)):

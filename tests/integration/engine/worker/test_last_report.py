@@ -271,8 +271,8 @@ def test_command_shows_the_redacted_data(server: RealServer, queue: str, monkeyp
 def test_command_hides_a_report_whose_arguments_are_gone(
     server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def log_in(ctx: Context, password: str) -> None:
-        ctx.progress(0.5, f"trying {password}", data=[password])
+    def log_in(ctx: Context, pin: str) -> None:
+        ctx.progress(0.5, f"trying {pin}", data=[pin])
         raise Retry(delay=3600)
 
     monkeypatch.setenv("ECHOMQ_URL", server.url)

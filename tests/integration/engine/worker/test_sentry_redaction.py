@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 VALUES = {
     "url": "db-passw0rd",
     "declared": "declared-code",
-    "password": "hunter2",
+    "pin": "hunter2",
     "stripe_key": "zq81xkv0",
     "email": "ada@example.com",
     "fetched": "not-an-argument",
@@ -80,8 +80,8 @@ def report(text):
     raise ValueError(f"failed {text}")
 
 @app.task(max_attempts=1)
-def connect(database: str, password: str, stripe_key: str, email: str, order: str) -> None:
-    report(" ".join([database, password, stripe_key, email]))
+def connect(database: str, pin: str, stripe_key: str, email: str, order: str) -> None:
+    report(" ".join([database, pin, stripe_key, email]))
 
 @app.task(max_attempts=1)
 async def unlock(code: Secret[str]) -> None:
@@ -90,7 +90,7 @@ async def unlock(code: Secret[str]) -> None:
 with app, Worker(app):
     database = f"postgres://shop:{values['url']}@db/shop"
     for job in (
-        connect.enqueue(database, values["password"], values["stripe_key"], values["email"], "order-17"),
+        connect.enqueue(database, values["pin"], values["stripe_key"], values["email"], "order-17"),
         unlock.enqueue(values["declared"]),
     ):
         try:

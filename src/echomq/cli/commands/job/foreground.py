@@ -24,7 +24,7 @@ from echomq.engine.worker.telemetry.log import finish_logging_setup
 from echomq.engine.worker.tracebacks import user_traceback
 from echomq.features.task_processes.subprocesses import export_process_index
 from echomq.serialization.envelope import find_undecrypted, is_unauthenticated
-from echomq.serialization.secrets import find_withheld, redactor_for
+from echomq.serialization.secrets import find_withheld, name_removed_secrets, redactor_for
 from echomq.supervisor.config import LogFormat
 from echomq.supervisor.log_config import configure_logging
 from echomq.supervisor.worker_process.loader import import_target, is_celery_app, load_app
@@ -65,7 +65,8 @@ def _select_job(app: EchoMQ, target: list[str], *, is_celery: bool, yes: bool) -
     if job.payload is None or (is_celery and job.state is JobState.COMPLETED):
         raise CommandError(f"job {job.job_id} is {job.state}, and its arguments are not stored")
     if find_withheld(job.payload):
-        raise CommandError(f"job {job.job_id} has completed, so its `Secret` arguments have been deleted")
+        names = ", ".join(name_removed_secrets(job.payload))
+        raise CommandError(f"job {job.job_id} has completed, so its secret arguments have been deleted: {names}")
     if undecrypted := find_undecrypted(job.payload):
         raise undecrypted
     if app.registry.keyring.expects_encryption and is_unauthenticated(job.payload):

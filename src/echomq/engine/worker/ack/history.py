@@ -32,6 +32,7 @@ from echomq.protocol.retention.calls import index_results
 from echomq.protocol.retention.records import HistoryLimits
 from echomq.protocol.steps.records import Record
 from echomq.serialization.celery_calls import summarize_celery_call
+from echomq.serialization.credentials import may_have_credentials
 from echomq.serialization.encryption import Keyring
 from echomq.serialization.envelope import add_tick, encrypt_payload
 from echomq.serialization.history import (
@@ -136,7 +137,7 @@ class HistoryWriter:
             request = job.request
             has_secrets = (
                 (request.definition.secret_paths or request.envelope.secrets) if request else _lists_secrets(job)
-            )
+            ) or ((payload or result or job.attachments) and may_have_credentials(job.payload or b""))
             if has_secrets:
                 payload, result = self._without_secrets(job, payload, result)
             has_values = mode is True and definition is not None and definition.keep_ms is not None

@@ -33,6 +33,11 @@ if standard.ACCEPTS_OPTIONS:
     def thread_only(): ...
 
 
+@task
+def log_in(user, password):
+    return user
+
+
 def plain(order): ...
 
 
@@ -55,6 +60,13 @@ class OptionTests(TestCase):
         for result in results:
             result.refresh()
             assert (result.status, result.attempts) == (TaskResultStatus.FAILED, 1)
+
+    def test_history_drops_a_password(self):
+        for enqueued in (log_in.enqueue("ada", "hunter2"), log_in.enqueue("ada", password="hunter2")):
+            self.jobs.drain()
+            result = log_in.get_result(enqueued.id)
+            assert (result.return_value, [*result.args, *result.kwargs.values()]) == ("ada", ["ada", "[redacted]"])
+            assert "`password`" in str(app.bulk().rerun([result.id]).notes)
 
     def test_job_with_a_former_name_has_a_result(self):
         for name in ("former.fail", "former.fail-once", "cases.options.fail-default"):
