@@ -16,12 +16,13 @@ from datetime import datetime
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
-from echomq._redaction import ENCRYPTED
+from echomq._redaction import ENCRYPTED, SecretValues
 from echomq.errors import DecodeError
 from echomq.protocol.tags import TAGS_FIELD
 from echomq.serialization.codecs import Encoding
+from echomq.serialization.credentials import drop_credentials
 from echomq.serialization.encryption import NO_OWNER, Keyring, is_encrypted
 from echomq.serialization.envelope import EARLIER_ATTEMPTS_HEADER, decode_envelope
 
@@ -113,6 +114,10 @@ def summarize_celery_call(payload: bytes) -> bytes | None:
         return None
     if not message.record_arguments:
         call.args = call.kwargs = "<not recorded>"
+    else:
+        kept, credentials = drop_credentials(read_celery_arguments(asdict(call)))
+        if credentials:  # Each argument has its name now, so all of them can be written as keywords.
+            call.args, call.kwargs = "()", repr(SecretValues(credentials.values()).hide(kept))
     call.message = msgspec.json.encode(message).decode()
     headers = {name: text for name, text in (envelope.headers or {}).items() if name == EARLIER_ATTEMPTS_HEADER}
     return msgspec.json.encode({TAGS_FIELD: envelope.tags, "task": envelope.task, "args": call, "headers": headers})

@@ -140,11 +140,11 @@ class TaskSchema:
 
         A limit's key is only stored as a hash, but the hash of a short secret is easy to reverse.
         """
-        secret = {*signature.secret_names, *(path.partition(".")[0] for path in signature.secret_paths)}
+        secret = signature.secret_names  # A credential that is not declared, such as `api_key`, can be a limit's key.
         named = {param.name for param in signature.parameters if not param.is_variadic}
         for name in self._public_names:
             # `ALL_ARGUMENTS` means that `**kwargs` is secret, which covers every name that is not a named parameter.
-            if name in secret or (ALL_ARGUMENTS in secret and name not in named):
+            if name in secret or (ALL_ARGUMENTS in signature.secret_paths and name not in named):
                 problem = "contains a `Secret`, so it cannot be in a tag or a limit's key or cost, which are shown."
                 raise UnsupportedHintError(name, f"{problem} Use an id instead.")
         return signature
