@@ -18,7 +18,7 @@ from datetime import datetime
 from typing import Final, NamedTuple
 
 from echomq._failures.text import split_cause
-from echomq._utils.text import pluralize
+from echomq._utils.text import join_names, pluralize
 from echomq.engine.producer.aio import AsyncJobWriter
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.tasks.registry import TaskRegistry
@@ -53,11 +53,12 @@ from echomq.serialization.envelope import (
     peek_task_name,
 )
 from echomq.serialization.history import decode_journal
-from echomq.serialization.secrets import find_withheld
+from echomq.serialization.secrets import find_withheld, name_removed_secrets
 
 _TAG: Final = "rerun"
 # A copy holds its unique key for a day, because a concurrent rerun may wait long for its operator to confirm.
 _UNIQUE_MS: Final = 86_400_000
+_MAX_NAMED_ARGUMENTS: Final = 10
 _ALL_STEPS_REPEAT: Final = (
     "Every durable step runs again, with a new idempotency key. To keep the earlier ones, choose a step to start from."
 )
@@ -106,6 +107,7 @@ class AsyncRerun:
         self._last_copies: dict[str, str] = {}  # The newest completed copy of each original.
         self._task_reasons: dict[tuple[str, str], str | None] = {}
         self._has_durable_job = False
+        self._removed: set[str] = set()
 
     async def survey(self) -> tuple[str, ...]:
         """Find the existing copies, and return notes on the jobs that a filter misses. Call this first."""
@@ -136,6 +138,8 @@ class AsyncRerun:
         if job.payload is None:
             return "no_payload"
         if find_withheld(job.payload):
+            if len(self._removed) < _MAX_NAMED_ARGUMENTS:
+                self._removed.update(f"`{name}` of {job.task}" for name in name_removed_secrets(job.payload))
             return "secret"
         if (task := peek_task_name(job.payload)) is None or job.external_id is not None:
             return "foreign"
@@ -153,9 +157,12 @@ class AsyncRerun:
         self._note_unfinished(job)
         return None
 
-    def describe_steps(self) -> list[str]:
-        """Return notes on the durable steps of the jobs that have been selected."""
-        return [_ALL_STEPS_REPEAT] if self._has_durable_job else self._steps.describe()
+    def describe(self) -> list[str]:
+        """Return notes on the durable steps of the selected jobs, and on the secrets that the skipped jobs lack."""
+        notes = [_ALL_STEPS_REPEAT] if self._has_durable_job else self._steps.describe()
+        if self._removed:
+            notes.append(f"The history does not keep these secret arguments: {join_names(sorted(self._removed))}.")
+        return notes
 
     def _note_unfinished(self, job: JobRecord) -> None:
         original = _original_of(job)

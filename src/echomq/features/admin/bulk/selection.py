@@ -105,7 +105,7 @@ _SKIP_REASONS: Final = {
     "steps": "with durable steps, which cannot change their id; let a worker on the old queue finish them",
     "logs": "with a low-level log list, which a copy would lose; let a worker on the old queue finish them",
     "no_payload": "recorded without arguments, because of their size or the task's `history`",
-    "secret": "recorded without their `Secret` arguments; enqueue a new job with the secret",
+    "secret": "recorded without their secret arguments; enqueue a new job with the secret",
     "encrypted": "unreadable here, so a copy cannot be encrypted for its new id; set ECHOMQ_ENCRYPTION_KEYS",
     "foreign": "enqueued by Celery or as a raw payload",
     "copied": "with a copy that is waiting, running or dead",

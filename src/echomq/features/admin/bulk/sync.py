@@ -228,6 +228,9 @@ class Bulk:
         Running jobs and jobs with outstanding undos are left. Read `skipped` and `notes` in the result for what the
         erasure could not reach.
 
+        The conditions `contains`, `error` and `args` ignore letter case here. `contains` also searches steps, signals,
+        progress, output and tags, and finds text that JSON or a URL has escaped.
+
         A job's id also selects the job's moved and rerun copies. A workflow's id selects its jobs.
 
         An erased result raises `DecodeError`. A workflow continues, but an erased node that had not finished fails, and
@@ -426,7 +429,7 @@ class SyncBulkRunner:
             if scan.is_complete or has_enough:
                 if scan.is_complete and (count := self._count_without_arguments(request, tasks)):
                     progress = replace(progress, skipped={**progress.skipped, "no_argument": count})
-                notes = (*progress.notes, *rerun.describe_steps()) if rerun else ()
+                notes = (*progress.notes, *rerun.describe()) if rerun else ()
                 yield replace(progress, phase=BulkPhase.FOUND, notes=notes)
                 return
             yield progress
