@@ -197,7 +197,9 @@ def _name_secrets(arguments: Mapping[str, object], paths: Sequence[str]) -> dict
     names = {}
     for previous, path in pairwise(["*", *paths]):
         name = previous if _BY_POSITION.fullmatch(path) and not _BY_POSITION.fullmatch(previous) else path
-        value = arguments if path == ALL_ARGUMENTS else get_path(arguments, tuple(path.split(".")))
+        # The path of a declared secret has up to two levels, and that of a credential has any number.
+        if (value := select_secrets(arguments, [path])[0]) is None:
+            value = get_path(arguments, tuple(path.split(".")))
         is_flag = isinstance(value, bool) and is_credential(name.rpartition(".")[2])  # Such as `reset_password`.
         if value not in (None, "") and not is_flag:
             names[path] = name
