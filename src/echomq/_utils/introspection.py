@@ -1,18 +1,74 @@
 """Variants of `inspect` functions that cover callable objects and tolerate undefined names in annotations.
 
-Python allows unquoted forward references, for which `inspect` raises `NameError` by default.
+Python allows unquoted forward references, for which `inspect` raises `NameError` by default. Evaluating an annotation
+also loads the lazy imports that it mentions, which may be slow or circular. Here, those stay forward references.
 """
 
 import builtins
 import inspect
 import sys
-from annotationlib import Format
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
-from typing import Any
+import types
+from annotationlib import Format, call_annotate_function
+from collections.abc import Callable, Collection, Mapping, Sequence
+from types import FunctionType, ModuleType
+from typing import Any, Final
 
-get_annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
-get_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+LAZY_IMPORT: Final[type | None] = getattr(types, "LazyImportType", None)
+"""The class of what `lazy import` puts in a module until the name is used. None before Python 3.15."""
+
+
+def get_annotations(owner: Any, loaded: Collection[str] = ()) -> dict[str, Any]:
+    """Return the annotations of a function or class. Only the lazy imports that are named in `loaded` are loaded."""
+    annotate = getattr(owner, "__annotate__", None)
+    if (eager := without_lazy_imports(annotate, loaded)) is None:
+        annotations = inspect.get_annotations(owner, format=Format.FORWARDREF)
+    else:
+        annotations = call_annotate_function(eager, Format.FORWARDREF, owner=owner)
+    for name, annotation in annotations.items():
+        # A generic alias such as `Secret` probes its argument for attributes, and Python records those probes as part
+        # of a forward reference. The source of the annotation is still intact.
+        if annotate is not None and not isinstance(annotation, type) and ".__typing_" in repr(annotation):
+            annotations[name] = call_annotate_function(eager or annotate, Format.STRING, owner=owner)[name]
+    return annotations
+
+
+def get_signature(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return the signature of a callable. It has no annotations if one of them mentions a lazy import."""
+    inner = inspect.unwrap(function, stop=lambda outer: not follow_wrapped or _has_own_signature(outer))
+    if type(inner) is FunctionType and not _has_own_signature(inner) and without_lazy_imports(inner.__annotate__):
+        function = copy_function(inner, inner.__globals__)
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+
+
+def _has_own_signature(function: object) -> bool:
+    return hasattr(function, "__signature__") or isinstance(function, types.MethodType | type)
+
+
+def without_lazy_imports(evaluate: object, loaded: Collection[str] = ()) -> FunctionType | None:
+    """Return a copy of a function that evaluates annotations, without its lazy imports. None if it needs none."""
+    if LAZY_IMPORT is None or type(evaluate) is not FunctionType:
+        return None
+    namespace = hide_lazy_imports(evaluate.__globals__, set(evaluate.__code__.co_names).difference(loaded))
+    return None if namespace is evaluate.__globals__ else copy_function(evaluate, namespace)
+
+
+def hide_lazy_imports(namespace: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
+    """Return the namespace, or a copy without the variables through which an expression of `names` could import."""
+
+    def is_lazy(value: object, remaining: set[str]) -> bool:
+        if issubclass(type(value), ModuleType):  # In `shop.Order`, the package may import `Order` lazily.
+            return any(is_lazy(vars(value).get(name), remaining - {name}) for name in remaining)
+        return type(value) is LAZY_IMPORT
+
+    hidden = {name for name in names if is_lazy(namespace.get(name), set(names))}
+    return {name: value for name, value in namespace.copy().items() if name not in hidden} if hidden else namespace
+
+
+def copy_function(function: FunctionType, namespace: dict[str, Any]) -> FunctionType:
+    """Return a copy of a function that has other global variables, and no annotations."""
+    return FunctionType(
+        function.__code__, namespace, None, function.__defaults__, function.__closure__, function.__kwdefaults__
+    )
 
 
 def find_loaded_class(module: str, qualname: str) -> type | None:

@@ -7,6 +7,7 @@ The encoders here write plain values. `values.py` builds on them, and adds *type
 msgpack would change, such as a tuple or a UUID without an annotation.
 """
 
+import builtins
 import signal
 from bisect import bisect_right
 from collections.abc import Callable
@@ -26,6 +27,11 @@ DecodeHook = Callable[[Any, Any], object]
 
 SCALAR_TYPES: Final[frozenset[type]] = frozenset({str, int, float, bool, type(None)})
 """The scalar classes that both formats support natively."""
+
+FROZEN_DICTS: Final[tuple[type[dict[Any, Any]], ...]] = tuple(filter(None, [getattr(builtins, "frozendict", None)]))
+"""The class `frozendict`, from Python 3.15 on. It is not a subclass of `dict`."""
+
+DICTS: Final[tuple[type[dict[Any, Any]], ...]] = (dict, *FROZEN_DICTS)
 
 _MAX_MESSAGE_LENGTH: Final = 500
 _ROW_ADVICE: Final = "Pass its primary key instead, and load the row where you need it"

@@ -13,12 +13,15 @@ advice for the developer. `adapt_hint` rewrites it into a form that msgspec can 
 import collections.abc
 import inspect
 import re
+import sys
 import types
 import typing
+from annotationlib import Format, call_evaluate_function
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import time, timedelta
 from decimal import Decimal
+from enum import Enum
 from functools import reduce
 from operator import or_
 from pathlib import Path, PurePath
@@ -55,12 +58,15 @@ from msgspec.inspect import (
 )
 
 from echomq._utils.clock import RealClasses
-from echomq._utils.introspection import get_annotations
+from echomq._utils.introspection import LAZY_IMPORT, get_annotations, hide_lazy_imports, without_lazy_imports
 from echomq._utils.text import ellipsize
 from echomq.protocol.ids import JobId
-from echomq.serialization.codecs import suggest_primary_key, type_name
+from echomq.serialization.codecs import FROZEN_DICTS, suggest_primary_key, type_name
 from echomq.serialization.models import is_pydantic_constraint, is_pydantic_model
-from echomq.serialization.tags import TypeRegistry
+from echomq.serialization.tags import TypeRegistry, has_structure
+
+DICT_TYPES: Final[tuple[type[DictType], ...]] = (DictType, getattr(msgspec.inspect, "FrozenDictType", DictType))
+"""msgspec's descriptions of `dict` and `frozendict`, which have the same fields."""
 
 _BUILT_IN_TYPES: Final[dict[type[Type], Any]] = {
     TupleType: tuple,
@@ -68,7 +74,7 @@ _BUILT_IN_TYPES: Final[dict[type[Type], Any]] = {
     DateTimeType: RealClasses.datetime,
     DateType: RealClasses.date,
     **{type(type_info(cls)): cls for cls in (types.NoneType, bool, int, float, str, bytes, bytearray, Decimal, UUID)},
-    **{type(type_info(cls)): cls for cls in (time, timedelta, list, tuple, set, frozenset, dict)},
+    **{type(type_info(cls)): cls for cls in (time, timedelta, list, tuple, set, frozenset, dict, *FROZEN_DICTS)},
 }
 _MAX_TYPES: Final = 10_000
 _MAX_REASON_LENGTH: Final = 200
@@ -91,6 +97,7 @@ _OBJECT_ERROR: Final = re.compile(
     r"(?:Expected `(?:[\w| ]+\| )?|)(?P<word>object|Object)\b.*?(?: - at `\$(?P<path>.*)`)?"
 )
 _ACTUAL_TYPE: Final = re.compile(r", got `\w+`$")
+_WORD: Final = re.compile(r"\w+")
 _PATH_SEGMENT: Final = re.compile(r"\.(\w+)|\[")
 
 
@@ -118,12 +125,14 @@ class UnregisteredTypeError(UnsupportedHintError):
 
 
 class OneOf(type):
-    """Stands in for a union or a registered class that msgspec cannot decode.
+    """Stands in for a union, a registered class or a `Literal` of enum members, which msgspec cannot decode.
 
-    msgspec sees an unknown class and calls the decode hook in `values.py`, which tries each of the `members`.
+    msgspec sees an unknown class and calls the decode hook in `values.py`, which tries each of the `members`. For a
+    `Literal`, the result also has to be one of the `choices`.
     """
 
     members: tuple[Any, ...]
+    choices: tuple[object, ...]
 
     def __instancecheck__(cls, instance: object) -> bool:
         return True  # msgspec checks the hook's result against the class.
@@ -148,7 +157,11 @@ class _Undefined(type):
 
 
 def resolve_hints(
-    function: Callable[..., object], names: Iterable[str], fallbacks: Mapping[str, object] | None = None
+    function: Callable[..., object],
+    names: Iterable[str],
+    fallbacks: Mapping[str, object] | None = None,
+    *,
+    may_import: bool = True,
 ) -> dict[str, object]:
     """Evaluate the annotations of the named parameters.
 
@@ -157,6 +170,7 @@ def resolve_hints(
         names: The parameters, and "return" for the return annotation.
         fallbacks: Values for names that the function's module does not define. If this is given, any other undefined
             name is accepted too, and `adapt_hint` treats it as `Any`.
+        may_import: Whether to load the lazy imports in these annotations. If False, they count as undefined.
 
     Raises:
         UnresolvedHintError: An annotation refers to a name that is not defined, or not defined yet.
@@ -165,13 +179,21 @@ def resolve_hints(
     inner = inspect.unwrap(function)
     namespace = getattr(inner, "__globals__", {})
     annotations = get_annotations(inner)
-    return {name: resolve_hint(name, annotations[name], namespace, fallbacks) for name in names if name in annotations}
+    names = [name for name in names if name in annotations]
+    if LAZY_IMPORT is not None and may_import:
+        annotations = get_annotations(inner, loaded=_find_words([annotations[name] for name in names]))
+    return {name: resolve_hint(name, annotations[name], namespace, fallbacks, may_import=may_import) for name in names}
+
+
+def _find_words(hint: object) -> list[str]:
+    """Return at least the names that the strings and forward references in an annotation use."""
+    return _WORD.findall(repr(hint))
 
 
 def returns_none(function: Callable[..., object]) -> bool:
     """Return whether the function is annotated `-> None`. False if the annotation is missing or unresolved."""
     try:
-        return resolve_hints(function, ["return"]).get("return") is types.NoneType
+        return resolve_hints(function, ["return"], may_import=False).get("return") is types.NoneType
     except UnresolvedHintError, UnsupportedHintError:
         return False
 
@@ -203,11 +225,15 @@ def adapt_hint(hint: Any, registry: TypeRegistry) -> Any:
         return list[adapt_hint(arguments[0], registry)] if arguments else list  # type: ignore[misc]  # built at runtime
     if origin is Annotated:
         return Annotated[(adapt_hint(arguments[0], registry), *arguments[1:])]
-    if origin is None or origin is typing.Literal or not arguments:
+    if origin is None or not arguments:
         return hint
+    if origin is typing.Literal:
+        return _adapt_literal(hint, registry)
     adapted = tuple(adapt_hint(argument, registry) for argument in arguments)
     if origin not in (typing.Union, types.UnionType):
         return hint if adapted == arguments else origin[adapted]
+    # In `limit: int | MISSING = MISSING`, the sentinel stands for an omitted argument, which is not stored.
+    adapted = tuple(member for member in adapted if type(member).__name__ != "sentinel")
     if Any in adapted:
         return Any
     union = typing.Union[adapted]  # type: ignore[valid-type]  # noqa: UP007 - built at runtime
@@ -216,6 +242,17 @@ def adapt_hint(hint: Any, registry: TypeRegistry) -> Any:
     except TypeError:  # msgspec only accepts members that have distinct JSON types.
         return _one_of(*adapted)
     return union
+
+
+def _adapt_literal(hint: object, registry: TypeRegistry) -> object:
+    choices = typing.get_args(hint)
+    if any(map(is_undefined, choices)):
+        return Any
+    enums = dict.fromkeys(type(choice) for choice in choices if isinstance(choice, Enum))
+    members = [adapt_hint(cls, registry) for cls in enums]
+    if others := tuple(choice for choice in choices if not isinstance(choice, Enum)):
+        members.append(typing.Literal[others])
+    return _one_of(*members, choices=choices) if enums else hint
 
 
 def check_hint(parameter: str, hint: object, registry: TypeRegistry) -> None:
@@ -274,6 +311,60 @@ def walk_types(root: Type) -> Iterator[Type]:
             stack.extend(getattr(part, name) for name in part.__struct_fields__)
 
 
+def walk_annotations(hint: object, *, may_import: bool = True) -> Iterator[Any]:
+    """Yield every part of an annotation, including those in its aliases and in the fields of its classes.
+
+    Without `may_import`, raise `UnresolvedHintError` at a name that is undefined or is imported lazily.
+    """
+    ignored = (UnsupportedHintError, UnresolvedHintError) if may_import else (UnsupportedHintError,)
+    seen: dict[int, object] = {}
+    stack = [hint]
+    while stack and len(seen) < _MAX_TYPES:
+        for part in _walk_hint(stack.pop()):
+            if id(part) in seen:
+                continue
+            seen[id(part)] = part
+            yield part
+            for annotation, module in _list_inner_annotations(part, may_import=may_import):
+                namespace = getattr(sys.modules.get(module), "__dict__", {})
+                with suppress(*ignored):  # Such as `ClassVar[int]`.
+                    stack.append(
+                        resolve_hint("", annotation, namespace, {} if may_import else None, may_import=may_import)
+                    )
+
+
+def _list_inner_annotations(part: Any, *, may_import: bool) -> list[tuple[object, str]]:
+    """Return the annotations that a class or an alias consists of, each with the name of its module."""
+    if (origin := typing.get_origin(part)) is not None:
+        return [(origin, "")] if isinstance(origin, type | typing.TypeAliasType) else []
+    if isinstance(part, typing.NewType):
+        return [(part.__supertype__, part.__module__)]
+    if isinstance(part, typing.TypeAliasType):
+        evaluate: Any = (not may_import and without_lazy_imports(part.evaluate_value)) or part.evaluate_value
+        return [(call_evaluate_function(evaluate, Format.FORWARDREF), part.__module__ or "")]
+    if is_pydantic_model(part) and part.__pydantic_complete__:
+        return [(field.annotation, part.__module__) for field in part.model_fields.values()]
+    if not isinstance(part, type) or not (has_structure(part) or typing.is_typeddict(part)):
+        return []
+    bases = [base for base in part.__mro__ if base.__module__.partition(".")[0] not in ("msgspec", "pydantic")]
+    return [(annotation, base.__module__) for base in bases for annotation in get_annotations(base).values()]
+
+
+def find_union_classes(hint: object) -> frozenset[type]:
+    """Return the classes between which the unions in an annotation choose, such as `Plan` and `str` in `Plan | str`."""
+    unions = (part for part in walk_annotations(hint) if typing.get_origin(part) is typing.Union)
+    choices = (union for union in unions if sum(arg is not types.NoneType for arg in typing.get_args(union)) > 1)
+    classes: set[object] = set()
+    for part in (part for union in choices for part in _walk_hint(union)):
+        if (origin := typing.get_origin(part)) is typing.Literal:
+            classes.update(map(type, typing.get_args(part)))
+        elif part is Path or part is PurePath:  # Their instances have the platform's subclass.
+            classes.add(type(Path() if part is Path else PurePath()))
+        elif isinstance(origin or part, type):
+            classes.add(origin or part)
+    return frozenset(cls for cls in classes if isinstance(cls, type))
+
+
 def find_key_hints(hint: object) -> Iterator[tuple[Any, bool]]:
     """Yield the key type of each set and dict in an annotation unless it is `str`, and whether it is a dict.
 
@@ -287,7 +378,7 @@ def find_key_hints(hint: object) -> Iterator[tuple[Any, bool]]:
                     yield from find_key_hints(member)
         elif isinstance(part, SetType | FrozenSetType) and not isinstance(part.item_type, StrType):
             yield to_hint(part.item_type), False
-        elif isinstance(part, DictType) and not isinstance(part.key_type, StrType | AnyType):
+        elif isinstance(part, DICT_TYPES) and not isinstance(part.key_type, StrType | AnyType):
             yield to_hint(part.key_type), True
 
 
@@ -312,7 +403,7 @@ def to_hint(part: Type) -> Any:
             return generic[to_hint(part.item_type), ...]
         case CollectionType():
             return generic[to_hint(part.item_type)]
-        case DictType():
+        case _ if isinstance(part, DICT_TYPES):
             return generic[to_hint(part.key_type), to_hint(part.value_type)]
         case LiteralType():
             return generic[part.values]
@@ -353,8 +444,8 @@ def name_actual_class(message: str, value: object) -> str:
     return _ACTUAL_TYPE.sub(lambda _: f", got `{type_name(value)}`", message)
 
 
-def _one_of(*members: object) -> OneOf:
-    return OneOf("OneOf", (), {"members": members})
+def _one_of(*members: object, choices: tuple[object, ...] = ()) -> OneOf:
+    return OneOf("OneOf", (), {"members": members, "choices": choices})
 
 
 def _find_unsupported(hint: object, registry: TypeRegistry) -> Iterator[object]:
@@ -372,11 +463,18 @@ def _find_unsupported(hint: object, registry: TypeRegistry) -> Iterator[object]:
 
 
 def resolve_hint(
-    parameter: str, hint: object, namespace: dict[str, object], fallbacks: Mapping[str, object] | None
+    parameter: str,
+    hint: object,
+    namespace: dict[str, object],
+    fallbacks: Mapping[str, object] | None,
+    *,
+    may_import: bool = True,
 ) -> Any:
     """Evaluate one annotation in a module's namespace. See `resolve_hints`."""
     if type(hint) is type:
         return hint
+    if LAZY_IMPORT is not None and not may_import:
+        namespace = hide_lazy_imports(namespace, _find_words(hint))
     # Resolve one annotation at a time so that the error can name the parameter.
     holder = types.SimpleNamespace(__annotations__={parameter: hint})
     missing: dict[str, object] = {}
@@ -430,7 +528,7 @@ def _child_types(parents: Iterable[Type], field_name: str | None) -> Iterator[Ty
             yield from parent.item_types
         elif isinstance(parent, NamedTupleType):
             yield from (field.type for field in parent.fields)
-        elif isinstance(parent, DictType):
+        elif isinstance(parent, DICT_TYPES):
             yield parent.value_type
         elif hasattr(parent, "item_type"):
             yield parent.item_type

@@ -79,7 +79,7 @@ def test_resolves_postponed_annotations() -> None:
 
 def test_reports_undefined_name_unless_allowed() -> None:
     with pytest.raises(UnresolvedHintError, match="refers to Decimal") as exc_info:
-        inspect_signature(forward_refs.uses_type_checking_import, TypeRegistry(), allow_undefined=False)
+        inspect_signature(forward_refs.uses_type_checking_import, TypeRegistry(), is_declaring=True)
     assert exc_info.value.parameter == "price"
 
 

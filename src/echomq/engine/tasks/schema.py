@@ -103,14 +103,14 @@ class TaskSchema:
             _log.warning(message, self._task, subject, problem)
 
     def check(self) -> bool:
-        """Validate the signature now, tolerating types that may still be defined or registered.
+        """Validate the signature now, tolerating types that may still be defined or registered, or are imported lazily.
 
         Returns:
             Whether all types are known. If not, the caller should not use the schema yet, because it would cache a
             signature in which the undefined types are `Any`.
         """
         try:
-            self._check_secrets(self._inspect(allow_undefined=False))
+            self._check_secrets(self._inspect(is_declaring=True))
         except UnresolvedHintError, UnregisteredTypeError:
             return False
         except UnsupportedHintError as error:

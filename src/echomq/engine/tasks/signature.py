@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from echomq._utils.introspection import get_signature
+from echomq._utils.introspection import LAZY_IMPORT, copy_function, get_signature
 from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.engine.tasks.context import Context, Dependency, Depends
 from echomq.serialization.hints import (
@@ -26,7 +26,9 @@ from echomq.serialization.hints import (
     UnresolvedHintError,
     UnsupportedHintError,
     check_hint,
+    is_undefined,
     resolve_hints,
+    walk_annotations,
 )
 from echomq.serialization.secrets import (
     NOT_A_PARAMETER,
@@ -112,7 +114,7 @@ def inspect_signature(
     *,
     supplied: Sequence[str] = (),
     stores_result: bool = True,
-    allow_undefined: bool = True,
+    is_declaring: bool = False,
     is_batch: bool = False,
 ) -> TaskSignature:
     """Inspect and validate the signature of a task's function.
@@ -122,7 +124,7 @@ def inspect_signature(
         registry: The application's registered types.
         supplied: The parameters that a decorator supplies, whose annotations are ignored.
         stores_result: If False, the return type does not have to be serializable.
-        allow_undefined: Treat names that are not defined at runtime as `Any`.
+        is_declaring: Raise for undefined names and lazy imports, instead of treating them as `Any` and loading them.
         is_batch: Return the signature of one job of a batch task, which takes an item's value and returns its result.
 
     Raises:
@@ -137,13 +139,14 @@ def inspect_signature(
     # Treat `db: Session = Depends(f)` as `db: Annotated[Any, Depends(f)]`, so `Session` does not have to resolve.
     markers = {param.name: typing.Annotated[Any, param.default] for param in remaining if _is_marker(param.default)}
     names = [*(param.name for param in remaining if param.name not in markers), "return"]
-    hints = resolve_hints(function, names, _FALLBACK_NAMES if allow_undefined else None) | markers
+    hints = _resolve_parameters(function, names, is_declaring=is_declaring) | markers
     if is_batch:
         remaining, hints = _unbatch(remaining, hints)
     is_decorated = hasattr(function, "__wrapped__")
     try:
         parameters = tuple(
-            _classify(param, hints.get(param.name, Any), position, registry) for position, param in enumerate(remaining)
+            _classify(function, param, hints.get(param.name, Any), position, registry)
+            for position, param in enumerate(remaining)
         )
     except UnregisteredTypeError as error:
         reason = f"{error} {SUPPLIED_HINT}" if is_decorated else str(error)
@@ -167,15 +170,47 @@ def inspect_signature(
     secret = frozenset([ITEM_PARAMETER]) if is_batch and secret else secret
     # An integration's function may wrap another call, as for a Celery task. Such a function knows where the secrets
     # of the wrapped call are stored, and reports that through its attribute `find_secret_paths`.
-    paths = getattr(function, "find_secret_paths", lambda: stored_paths(stored.items(), secret))()
+    # That may load the lazy imports of the wrapped function, so it waits for the first use.
+    find_paths = None if is_declaring else getattr(function, "find_secret_paths", None)
+    paths = stored_paths(stored.items(), secret) if find_paths is None else find_paths()
     return TaskSignature(parameters, returns, tuple(supplied), is_decorated, accepts_keywords, secret, paths)
+
+
+def _resolve_parameters(function: Callable[..., object], names: list[str], *, is_declaring: bool) -> dict[str, object]:
+    """Evaluate annotations. The type of an injected parameter is never needed, so its lazy imports are not loaded."""
+    if is_declaring:
+        hints = resolve_hints(function, names, may_import=False)
+        for hint in hints.values() if LAZY_IMPORT else ():
+            list(walk_annotations(hint, may_import=False))  # msgspec would load the lazy types of fields.
+        return hints
+    injected = {}
+    for name in names if LAZY_IMPORT else ():
+        with suppress(UnresolvedHintError, UnsupportedHintError):
+            if _has_provider(hint := resolve_hints(function, [name], _FALLBACK_NAMES, may_import=False).get(name)):
+                injected[name] = hint
+    return injected | resolve_hints(function, [name for name in names if name not in injected], _FALLBACK_NAMES)
+
+
+def _has_provider(hint: object) -> bool:
+    marker = _find_dependency(hint)
+    return isinstance(marker, Dependency) and not (is_undefined(marker.provider) or "ForwardRef(" in repr(marker))
+
+
+def _restore_globals(dependency: type | Dependency, function: Callable[..., object]) -> type | Dependency:
+    """Give a lambda its module back. In an annotation with an undefined name, it only gets a copy of the globals."""
+    provider, namespace = getattr(dependency, "provider", None), getattr(inspect.unwrap(function), "__globals__", {})
+    if type(provider) is not types.FunctionType or provider.__name__ != "<lambda>":
+        return dependency
+    # If even the partial evaluation of the annotations has failed, the copy is empty.
+    is_copy = provider.__globals__ is not namespace and provider.__module__ in (None, namespace.get("__name__"))
+    return Dependency(copy_function(provider, namespace)) if is_copy else dependency
 
 
 def batch_returns_none(function: Callable[..., object]) -> bool:
     """Return whether the items of a batch task have no result. False if their annotation is missing or unresolved."""
     for name in get_signature(function).parameters:
         with suppress(UnresolvedHintError, UnsupportedHintError):
-            item_types = _item_types(resolve_hints(function, [name], _FALLBACK_NAMES).get(name))
+            item_types = _item_types(resolve_hints(function, [name], _FALLBACK_NAMES, may_import=False).get(name))
             if item_types is not None:
                 return item_types[1] is types.NoneType
     return False
@@ -218,7 +253,7 @@ def _item_types(hint: object) -> tuple[object, ...] | None:
 
 
 def _classify(
-    param: Parameter, hint: object, position: int, registry: TypeRegistry
+    function: Callable[..., object], param: Parameter, hint: object, position: int, registry: TypeRegistry
 ) -> PayloadParameter | InjectedParameter:
     dependency = _find_dependency(hint)
     if dependency is None:
@@ -235,7 +270,7 @@ def _classify(
     # Type checkers can only remove a leading positional parameter from the signature of enqueue().
     if not isinstance(dependency, Dependency) and (position > 0 or param.kind is Parameter.KEYWORD_ONLY):
         raise UnsupportedHintError(param.name, "is a Context and must be the first positional parameter")
-    return InjectedParameter(param.name, param.kind, dependency)
+    return InjectedParameter(param.name, param.kind, _restore_globals(dependency, function))
 
 
 def _is_marker(value: object) -> bool:

@@ -111,10 +111,20 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
         self._packages.append((package, module))
 
     def check(self) -> None:
-        """Import the discovered modules and resolve all forward references, or raise `InvalidTaskError`."""
+        """Import the discovered modules and resolve all forward references, or raise `InvalidTaskError`.
+
+        The error's attributes describe the first problem, and its message has a line for each further problem.
+        """
         self.load()
+        errors: list[InvalidTaskError] = []
         for task in self:
-            task.definition.schema.arguments(task.definition.encoding)
+            try:
+                task.definition.schema.arguments(task.definition.encoding)
+            except InvalidTaskError as error:
+                errors += list(task.definition.schema.find_errors()) or [error]
+        if errors:
+            errors[0].args = ("\n".join(map(str, errors)),)
+            raise errors[0]
 
     def find_errors(self) -> Iterator[ValidationError]:
         """Like `check`, but yield every error. An invalid decorator still ends the import of its package."""
