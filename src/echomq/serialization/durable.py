@@ -20,7 +20,7 @@ import msgspec
 
 from echomq._utils.introspection import find_loaded_class
 from echomq.errors import InvalidOptionError
-from echomq.serialization.codecs import InvalidValueError, UnknownNameError, type_name
+from echomq.serialization.codecs import DICTS, InvalidValueError, UnknownNameError, type_name
 from echomq.serialization.encryption import escape_marker
 from echomq.serialization.hints import (
     UnregisteredTypeError,
@@ -206,8 +206,10 @@ def encode_signal(value: object, types: TypeRegistry) -> bytes:
 def _has_untagged_record(value: Any, types: TypeRegistry) -> bool:
     if types.find(type(value)) is not None:
         return False
-    if issubclass(type(value), dict | list | tuple | set | frozenset):
-        return any(_has_untagged_record(item, types) for item in (value.values() if isinstance(value, dict) else value))
+    if issubclass(type(value), (*DICTS, list, tuple, set, frozenset)):
+        return any(
+            _has_untagged_record(item, types) for item in (value.values() if isinstance(value, DICTS) else value)
+        )
     return field_names(value) is not None
 
 

@@ -51,6 +51,13 @@ class ModelFields(dict[str, Any]):
         self.unset = unset
 
 
+class ObjectFields:
+    """The fields of a model that have to be validated as Python objects, because JSON would change their classes."""
+
+    def __init__(self, fields: object) -> None:
+        self.fields = fields
+
+
 def is_pydantic_model(cls: object) -> bool:
     """Return whether `cls` is a pydantic model class."""
     return isinstance(cls, type) and hasattr(cls, "__pydantic_validator__") and hasattr(cls, "model_validate_json")
@@ -123,9 +130,9 @@ def load_model(cls: Any, value: object, restore: Callable[[Any, object], None] |
 
     `restore` is called with the new model and `value`, while the model still counts every stored field as set.
     """
+    # Strict models accept strings for dates and similar types only when they parse JSON.
+    text, value = (None, value.fields) if isinstance(value, ObjectFields) else (to_json(value), value)
     try:
-        # Strict models accept strings for dates and similar types only when they parse JSON.
-        text = to_json(value)
         if text is None:
             model = cls.model_validate(value, strict=False, **_by_name(cls))
         else:

@@ -9,11 +9,13 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from functools import lru_cache, partial
+from pathlib import Path, PurePath
 from typing import Any, Final
 
 import msgspec
 
 from echomq.serialization.codecs import (
+    FROZEN_DICTS,
     SCALAR_TYPES,
     Encoding,
     InvalidValueError,
@@ -24,15 +26,25 @@ from echomq.serialization.codecs import (
     type_name,
 )
 from echomq.serialization.columns import Column, are_finite, have_only, split_rows
-from echomq.serialization.models import ModelFields, dump_model, dump_models, is_pydantic_model, load_model, to_jsonable
+from echomq.serialization.models import (
+    ModelFields,
+    ObjectFields,
+    dump_model,
+    dump_models,
+    is_pydantic_model,
+    load_model,
+    to_jsonable,
+)
 from echomq.serialization.roundtrip import check_equivalent, field_names
 from echomq.serialization.tags import (
+    CLASS_KEY,
     COLLECTION_TAGS,
     COLUMN_READERS,
     EXACT_TAGS,
     READERS,
     SCALAR_TAGS,
     TAG_KEY,
+    UNCHECKED_TAG,
     TypeRegistry,
     has_structure,
     tagged,
@@ -43,6 +55,14 @@ _Reader = tuple[type | None, Callable[[Any], object]]
 
 _NEVER_TAGGED: Final = SCALAR_TYPES - {float}
 _STRINGS: Final = frozenset({str})
+_OBJECTS_NOTE: Final = "$objects"
+_PURE_PATH: Final = type(PurePath())
+_BUILT_IN_NOTES: Final[dict[str, tuple[type, Callable[[Any], object]]]] = {
+    _OBJECTS_NOTE: (object, ObjectFields),
+    "PurePath": (Path, PurePath),
+    **{cls.__name__: (dict, cls) for cls in FROZEN_DICTS},
+}
+"""The type of each note's value, and the function that restores the original from it."""
 
 
 class Packer:
@@ -54,9 +74,22 @@ class Packer:
         convert: Converts an unpacked value to a class, given the value and the class.
         fallback: Converts a value of an unknown class, which is otherwise rejected.
         checks_models: Whether to verify that a pydantic model survives in its JSON form. If not, the caller has to.
+        union_classes: The classes between which the annotation's unions choose. See `find_union_classes`.
+        reads_notes: Whether to restore the classes that class notes name (see `tags.py`).
     """
 
-    __slots__ = ("_checks_models", "_convert", "_encoding", "_fallback", "_is_json", "_types")
+    __slots__ = (
+        "_checks_models",
+        "_convert",
+        "_encoding",
+        "_fallback",
+        "_has_noted",
+        "_is_json",
+        "_noted",
+        "_reads_notes",
+        "_types",
+        "_union_classes",
+    )
 
     def __init__(
         self,
@@ -66,7 +99,13 @@ class Packer:
         fallback: Callable[[object], object] | None = None,
         *,
         checks_models: bool = True,
+        union_classes: frozenset[type] = frozenset(),
+        reads_notes: bool = True,
     ) -> None:
+        self._union_classes = union_classes
+        self._noted = {cls.__name__: cls for cls in union_classes if _equals_plain_form(cls)}
+        self._reads_notes = reads_notes
+        self._has_noted = False
         self._checks_models = checks_models
         self._encoding: Encoding = encoding
         self._fallback = fallback
@@ -95,7 +134,8 @@ class Packer:
             return {TAG_KEY: tag, "value": write(value)}
         custom = self._types.find(cls)
         if custom is None:
-            return self._pack_object(value)
+            packed = self._pack_object(value)
+            return self._add_note(cls.__name__, packed) if self._noted and cls in self._noted.values() else packed
         if custom.encode is None:
             return tagged(custom.name, self._pack_object(value))
         return tagged(custom.name, self._with_model_checks().pack(custom.encode(value)))
@@ -110,7 +150,8 @@ class Packer:
         if TAG_KEY in value:
             reader = self._find_reader(tag := value[TAG_KEY])
             content = value.get("value")
-            return _read_tag(tag, reader, content if type(content) is str else self.unpack(content))
+            restored = _read_tag(tag, reader, content if type(content) is str else self.unpack(content))
+            return self._apply_note(value[CLASS_KEY], restored) if CLASS_KEY in value else restored
         for key, item in value.items():
             if type(item) not in SCALAR_TYPES:
                 try:
@@ -120,9 +161,23 @@ class Packer:
                     raise
         return value
 
+    def _add_note(self, name: str, packed: object) -> object:
+        self._has_noted = True
+        return {TAG_KEY: UNCHECKED_TAG, CLASS_KEY: name, "value": packed}
+
+    def _apply_note(self, name: object, value: Any) -> object:
+        if not self._reads_notes or type(name) is not str:
+            return value
+        if name in self._noted:
+            return self._convert(value, self._noted[name])
+        return _read_tag(name, _BUILT_IN_NOTES[name], value) if name in _BUILT_IN_NOTES else value
+
+    def _derive(self, fallback: Callable[[object], object] | None) -> "Packer":
+        return Packer(self._types, self._encoding, self._convert, fallback, union_classes=self._union_classes)
+
     def _with_model_checks(self) -> "Packer":
         """Return the packer for a set's items or an encoder's output, which `check_equivalent` does not look into."""
-        return self if self._checks_models else Packer(self._types, self._encoding, self._convert, self._fallback)
+        return self if self._checks_models else self._derive(self._fallback)
 
     def _unpack_column(self, parts: Column, path: str = "") -> Column:
         """Unpack the items of a list, or what each of those items has at `path`. Rows are unpacked in place."""
@@ -137,7 +192,7 @@ class Packer:
             return parts
         tag = columns[TAG_KEY][0]
         have_one_built_in_tag = type(tag) is str and tag in READERS and columns[TAG_KEY].count(tag) == len(parts)
-        if have_one_built_in_tag and "value" in columns:
+        if have_one_built_in_tag and "value" in columns and CLASS_KEY not in columns:
             return _read_tags(tag, self._unpack_column(columns["value"], path), path)
         return _map_items(self.unpack, parts, path)
 
@@ -213,11 +268,14 @@ class Packer:
             return value
         if (scalar_tag := _find_scalar_tag(cls)) is not None:
             tag, write = scalar_tag
-            return tagged(tag, write(value))
+            packed = tagged(tag, write(value))
+            return self._add_note("PurePath", packed) if cls is _PURE_PATH else packed
         if _may_have_base_value(cls) and (scalar := _base_value(value)) is not value:
             return self.pack(scalar)
         if issubclass(cls, dict | list | tuple | set | frozenset):
             return self._pack_collection(value)
+        if isinstance(value, FROZEN_DICTS):
+            return self._add_note("frozendict", self._pack_dict(value))
         if is_pydantic_model(cls):
             return self._pack_model(value)
         if (names := field_names(value)) is not None:
@@ -263,12 +321,29 @@ class Packer:
         try:
             fields = dump_model(model, "json")
             loaded = load_model(type(model), fields)
-            check_equivalent(model, loaded, find_type=self._types.find, exact_sequences=True, skip_root=True)
+            check_equivalent(
+                model,
+                loaded,
+                find_type=self._types.find,
+                union_classes=self._union_classes,
+                exact_sequences=True,
+                skip_root=True,
+            )
         except ValueError as error:
             reraise_if_from_signal_handler(error)
-            packer = Packer(self._types, self._encoding, self._convert, fallback=to_jsonable)
-            return packer.pack(dump_model(model, "python"))
+            return self._derive(to_jsonable).pack_objects(dump_model(model, "python"))
         return self.pack(fields)
+
+    def pack_objects(self, fields: object) -> object:
+        """Pack the fields of a model as Python objects. The packer must be new."""
+        packed = self.pack(fields)
+        return self._add_note(_OBJECTS_NOTE, packed) if self._has_noted else packed
+
+
+def _equals_plain_form(cls: type) -> bool:
+    """Return whether a class has no tag, and a reader that ignores its note still gets an equal value."""
+    is_scalar = issubclass(cls, str | int | float | bytearray) and cls not in SCALAR_TYPES
+    return is_scalar or (issubclass(cls, tuple) and hasattr(cls, "_fields"))
 
 
 def _map_items(convert: Callable[[Any], object], parts: Column, path: str) -> Column:

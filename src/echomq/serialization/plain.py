@@ -9,7 +9,7 @@ from uuid import UUID
 
 from echomq._utils.clock import RealClasses
 from echomq.protocol.ids import JobId
-from echomq.serialization.codecs import SCALAR_TYPES, Encoding
+from echomq.serialization.codecs import DICTS, SCALAR_TYPES, Encoding
 from echomq.serialization.columns import (
     Column,
     ColumnWalker,
@@ -113,7 +113,7 @@ class _Assessment(ColumnWalker):
                 return not {timezone}.issuperset(zones)
             return any(zone is not UTC for group in zones.values() for zone in group)  # msgpack converts to UTC.
         return (
-            issubclass(cls, dict | list | JobId)
+            issubclass(cls, (*DICTS, list, JobId))
             or self._types.find(cls) is not None
             or is_pydantic_model(cls)
             or has_partial_equality(cls)

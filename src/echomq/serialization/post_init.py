@@ -29,8 +29,8 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect as info
 
-from echomq.serialization.codecs import SCALAR_TYPES, encode, reraise_if_from_signal_handler
-from echomq.serialization.hints import to_hint, walk_types
+from echomq.serialization.codecs import DICTS, SCALAR_TYPES, encode, reraise_if_from_signal_handler
+from echomq.serialization.hints import DICT_TYPES, to_hint, walk_types
 from echomq.serialization.models import (
     dump_list,
     dump_model,
@@ -46,7 +46,7 @@ Convert = Callable[[object, Any], Any]
 
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
 _RECORD_TYPES: Final = (info.DataclassType, info.StructType)
-_MAP_TYPES: Final = (info.DataclassType, info.DictType, info.TypedDictType)
+_MAP_TYPES: Final = (info.DataclassType, *DICT_TYPES, info.TypedDictType)
 _ARRAY_TYPES: Final = (info.CollectionType, info.TupleType, info.NamedTupleType)
 
 
@@ -60,8 +60,8 @@ def has_post_init(cls: Any) -> bool:
 
 def copy_containers(stored: Any) -> Any:
     """Copy stored data. msgspec puts an untyped dict or list into a record as is, where `__post_init__` can edit it."""
-    if type(stored) is dict:
-        return {key: copy_containers(item) for key, item in stored.items()}
+    if type(stored) in DICTS:
+        return type(stored)({key: copy_containers(item) for key, item in stored.items()})
     return type(stored)(map(copy_containers, stored)) if type(stored) in _COLLECTIONS else stored
 
 
@@ -161,7 +161,7 @@ def _has_form_of(part: info.Type, stored: Any) -> bool:
     them apart by their `tag` option, which is unrelated to echomq's type tags.
     """
     if not isinstance(part, info.StructType):
-        if isinstance(stored, dict):
+        if isinstance(stored, DICTS):
             return isinstance(part, _MAP_TYPES)
         return isinstance(stored, _COLLECTIONS) and isinstance(part, _ARRAY_TYPES)
     if part.array_like:
@@ -170,14 +170,14 @@ def _has_form_of(part: info.Type, stored: Any) -> bool:
 
 
 def _is_container(stored: object) -> bool:
-    return isinstance(stored, (dict, *_COLLECTIONS))
+    return isinstance(stored, (*DICTS, *_COLLECTIONS))
 
 
 def _read_children(stored: Any, part: info.Type, read: Callable[[object, info.Type], Any]) -> Any:
     """Return a copy of a stored map or array in which each item is converted. Return anything else unchanged."""
     if not _is_container(stored):
         return stored
-    if isinstance(part, info.DictType):
+    if isinstance(part, DICT_TYPES):
         return {key: read(item, part.value_type) for key, item in stored.items()}
     if isinstance(part, info.CollectionType):
         return [item if type(item) in SCALAR_TYPES else read(item, part.item_type) for item in stored]
@@ -185,7 +185,7 @@ def _read_children(stored: Any, part: info.Type, read: Callable[[object, info.Ty
         return list(map(read, stored, part.item_types, strict=False))
     if not hasattr(part, "fields"):
         return stored
-    children = dict(stored) if isinstance(stored, dict) else list(stored)
+    children = dict(stored) if isinstance(stored, DICTS) else list(stored)
     for key, field in _stored_fields(part, stored):
         children[key] = read(children[key], field.type)
     return children
@@ -193,7 +193,7 @@ def _read_children(stored: Any, part: info.Type, read: Callable[[object, info.Ty
 
 def _stored_fields(record: Any, stored: Any) -> Iterable[tuple[Any, info.Field]]:
     """Return a pair of key or index and field for each field that is stored. An old job lacks the newer fields."""
-    if isinstance(stored, dict):
+    if isinstance(stored, DICTS):
         return ((field.encode_name, field) for field in record.fields if field.encode_name in stored)
     # A struct that is stored as an array has its tag, if any, at index 0.
     first = 0 if getattr(record, "tag", None) is None else 1
@@ -265,7 +265,7 @@ def _restore_nested(value: Any, stored: Any, model_class: Any) -> None:
             if may_have_changed and not _is_unchanged(getattr(value, name), item):
                 _set_field(value, name, _validate_field(item, _field_adapter(cls, name, model_class)))
             _restore_nested(getattr(value, name), item, model_class)
-    elif isinstance(value, dict) and isinstance(stored, dict):
+    elif isinstance(value, DICTS) and isinstance(stored, DICTS):
         _restore_nested(list(value.values()), list(stored.values()), model_class)
     elif isinstance(value, list | tuple) and isinstance(stored, list | tuple) and len(value) == len(stored):
         for item, stored_item in zip(value, stored, strict=True):

@@ -27,12 +27,20 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from echomq._utils.clock import RealClasses
-from echomq.serialization.codecs import SCALAR_TYPES, InvalidValueError, suggest_primary_key, type_name
+from echomq.serialization.codecs import (
+    DICTS,
+    FROZEN_DICTS,
+    SCALAR_TYPES,
+    InvalidValueError,
+    suggest_primary_key,
+    type_name,
+)
 from echomq.serialization.columns import (
     Column,
     ColumnWalker,
     TooManyPartsError,
     group_by_class,
+    have_only,
     join,
     split_records,
     split_rows,
@@ -42,6 +50,7 @@ from echomq.serialization.models import get_fields_set, is_pydantic_model
 _ColumnPairs = Iterable[tuple[Column, Column]]
 
 _SEQUENCES: Final = (list, tuple)
+_KEYED: Final = (*DICTS, set, frozenset)
 _MODEL_STATE: Final = ("__dict__", "__pydantic_extra__", "__pydantic_private__")
 _get_zone: Final = attrgetter("tzinfo")
 
@@ -51,6 +60,7 @@ def check_equivalent(
     decoded: object,
     *,
     find_type: Callable[[type], object],
+    union_classes: frozenset[type] = frozenset(),
     dicts_as_records: bool = False,
     exact_sequences: bool = False,
     skip_root: bool = False,
@@ -63,11 +73,14 @@ def check_equivalent(
         original: The value that was serialized.
         decoded: What the reader would receive.
         find_type: Returns the registration of a class, if any. A value with its own encoder only has to keep its class.
+        union_classes: Reject a value of one of these classes that is decoded as another, even if the two are equal.
         dicts_as_records: Accept a dict that is decoded as a dataclass or model with the same fields.
-        exact_sequences: Reject a tuple that is decoded as a list, and the reverse.
+        exact_sequences: Reject a tuple that is decoded as a list, and the reverse. Likewise for a frozendict.
         skip_root: Compare the contents of `original` even if its class is registered.
     """
-    comparison = _Comparison(find_type, dicts_as_records=dicts_as_records, exact_sequences=exact_sequences)
+    comparison = _Comparison(
+        find_type, union_classes, dicts_as_records=dicts_as_records, exact_sequences=exact_sequences
+    )
     if skip_root:
         comparison.check_contents(original, decoded)
         return
@@ -114,17 +127,28 @@ def has_partial_equality(cls: Any) -> bool:
 
 
 class _Comparison(ColumnWalker):
-    __slots__ = ("dicts_as_records", "exact_sequences", "find_type")
+    __slots__ = ("dicts_as_records", "exact_sequences", "find_type", "union_classes")
 
-    def __init__(self, find_type: Callable[[type], object], *, dicts_as_records: bool, exact_sequences: bool) -> None:
+    def __init__(
+        self,
+        find_type: Callable[[type], object],
+        union_classes: frozenset[type],
+        *,
+        dicts_as_records: bool,
+        exact_sequences: bool,
+    ) -> None:
         super().__init__()
         self.find_type = find_type
+        self.union_classes = union_classes
         self.dicts_as_records = dicts_as_records
         self.exact_sequences = exact_sequences
 
     def check_columns(self, originals: Column, copies: Column) -> None:
         """Like `check` for each pair of parts, but an error has no useful path, and a lost key is a `KeyError`."""
         groups = group_by_class(originals)
+        if self.union_classes and list(map(type, originals)) != list(map(type, copies)):
+            self._check_items(zip(repeat(None), originals, copies), "")
+            return
         if SCALAR_TYPES.issuperset(groups) and originals == copies:
             return
         if len(groups) == 1:
@@ -149,6 +173,8 @@ class _Comparison(ColumnWalker):
             return None
         if getattr(self.find_type(cls), "encode", None) is not None:
             return []
+        if issubclass(cls, FROZEN_DICTS) or (self.union_classes and issubclass(cls, set | frozenset)):
+            return None
         if issubclass(cls, dict | list | tuple):
             return self._open_containers(cls, originals, copies)
         if (names := _declared_names(cls)) is not None:
@@ -162,7 +188,7 @@ class _Comparison(ColumnWalker):
             return None
         if not issubclass(cls, dict):
             return [(join(originals), join(copies))]
-        if cls is not dict:
+        if cls is not dict or (self.union_classes and not (have_only({str}, originals) and have_only({str}, copies))):
             return None
         if (rows := split_rows(originals)) is not None:
             return [(column, list(map(getitem, copies, repeat(key)))) for key, column in rows.items()]
@@ -178,6 +204,8 @@ class _Comparison(ColumnWalker):
 
     def check_contents(self, original: Any, decoded: Any) -> None:
         same_type = type(original) is type(decoded)
+        if self.union_classes or self.exact_sequences:
+            self._check_classes(original, decoded)
         are_sequences = isinstance(original, _SEQUENCES) and isinstance(decoded, _SEQUENCES)
         # A list and a tuple normally count as the same. A named tuple, which has `_fields`, must keep its class.
         must_keep_type = are_sequences and (self.exact_sequences or hasattr(original, "_fields"))
@@ -185,18 +213,32 @@ class _Comparison(ColumnWalker):
             if len(original) != len(decoded):
                 raise InvalidValueError(f"{len(original)} items would be decoded as {len(decoded)}")
             self._check_items(zip(range(len(original)), original, decoded, strict=True), "[{}]")
-        elif isinstance(original, dict) and isinstance(decoded, dict):
+        elif isinstance(original, DICTS) and isinstance(decoded, DICTS):
             self._check_dicts(original, decoded)
         elif same_type and (names := field_names(original)) is not None:
             pairs = ((name, getattr(original, name, None), getattr(decoded, name, None)) for name in names)
             self._check_items(pairs, ".{}")
             if is_pydantic_model(type(original)) and original.model_fields_set != decoded.model_fields_set:
                 raise InvalidValueError(f"{type_name(original)} would not remember which of its fields were set")
-        elif self.dicts_as_records and isinstance(original, dict) and (names := field_names(decoded)) is not None:
+        elif self.dicts_as_records and isinstance(original, DICTS) and (names := field_names(decoded)) is not None:
             self._check_dicts(original, {name: getattr(decoded, name) for name in names if name in original})
         elif are_sequences or not _is_equal(original, decoded):
             changed = f"{type_name(original)} changes when serialized"
             raise InvalidValueError(changed if same_type else _describe_conversion(original, decoded))
+
+    def _check_classes(self, original: Any, decoded: Any) -> None:
+        """Reject the changes of class that `==` does not show, including those of a set's items and a dict's keys."""
+        sent, received = type(original), type(decoded)
+        if sent is not received:
+            if self.exact_sequences and sent in FROZEN_DICTS:
+                raise InvalidValueError(_describe_conversion(original, decoded))
+            # An integer is a valid `float` for type checkers too.
+            if {sent, received} <= self.union_classes and (sent, received) != (int, float):
+                problem = f"{type_name(original)} would be decoded as {type_name(decoded)}, which is in the same union"
+                raise InvalidValueError(f"{problem}. Remove one of them, or call `app.register_type` for your class")
+        if self.union_classes and isinstance(original, _KEYED) and isinstance(decoded, _KEYED):
+            copies = dict(zip(decoded, decoded, strict=True))
+            self._check_items(((key, key, copies.get(key, key)) for key in original), "[{!r:.50}]")
 
     def _check_dicts(self, original: dict[Any, Any], decoded: dict[Any, Any]) -> None:
         for key in original:

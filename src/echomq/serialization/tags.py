@@ -17,6 +17,11 @@ the application's or a library's code. The table has these tags:
     model                   [fields, unset] of a pydantic model; `unset` has paths such as ["items", 0, "id"]
     unchecked               a whole argument or result that did not match its annotation
 
+A reader ignores the other keys of a tagged value, so `unchecked` can carry a *class note* at any depth:
+`{"$echomq": "unchecked", "class": "Plan", "value": "gold"}`. The note is for a value that equals its plain form. It
+names `frozendict`, `PurePath`, a class in one of the annotation's unions, or `$objects` for the fields of a model that
+has such a value. A reader that does not know the class uses the plain form.
+
 A reader restores the tagged values first, and then validates them against the annotation. It treats every object with
 the key `$echomq` as tagged, so write that key without escape sequences. Use the tag `dict` for an application's dict
 that has this key, or has keys that are not strings.
@@ -53,6 +58,7 @@ from echomq.serialization.models import ModelFields, is_pydantic_model
 
 TAG_KEY: Final = "$echomq"
 UNCHECKED_TAG: Final = "unchecked"
+CLASS_KEY: Final = "class"
 
 _search_tag: Final = re.compile(re.escape(TAG_KEY.encode())).search
 _TYPE_NAME: Final = re.compile(r"[\w.-]{1,128}")

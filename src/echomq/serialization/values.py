@@ -24,7 +24,7 @@ from contextlib import suppress
 from enum import Enum
 from functools import cache, partial
 from itertools import islice
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from types import UnionType
 from typing import Annotated, Any, Final
 
@@ -34,6 +34,7 @@ from msgspec import inspect as info
 
 from echomq.protocol.ids import JobId
 from echomq.serialization.codecs import (
+    DICTS,
     SCALAR_TYPES,
     DecodeHook,
     Encoding,
@@ -47,15 +48,17 @@ from echomq.serialization.codecs import (
 )
 from echomq.serialization.hashing import KeyChecker, decode_untyped
 from echomq.serialization.hints import (
+    DICT_TYPES,
     OneOf,
     adapt_hint,
     find_key_hints,
+    find_union_classes,
     format_hint,
     is_native,
     name_expected_class,
     walk_types,
 )
-from echomq.serialization.models import ModelFields, is_pydantic_model, load_model
+from echomq.serialization.models import ModelFields, ObjectFields, is_pydantic_model, load_model
 from echomq.serialization.packing import Packer
 from echomq.serialization.plain import Risk, assess
 from echomq.serialization.post_init import (
@@ -78,6 +81,7 @@ _MESSAGE_END_LENGTH: Final = 1000
 _ARRAY_ORIGINS: Final = (list, tuple, Sequence, Iterable, Collection)
 _SET_ORIGINS: Final = (set, frozenset, AbstractSet)
 _SCALARS: Final = frozenset({str, int, bool, type(None)})
+_MODEL_FIELDS: Final = (ModelFields, ObjectFields)
 _MAPPING_ORIGINS: Final = (dict, Mapping)
 _NOT_ITERATED: Final = (str, bytes, bytearray, memoryview, Mapping, list, tuple, set, frozenset)
 _join: Final = msgspec.msgpack.encode
@@ -121,33 +125,43 @@ class ValueCodec:
         "_packer",
         "_type_to_restore",
         "_types",
+        "_union_classes",
         "has_classes",
         "hint",
         "may_have_slow_keys",
     )
 
     def __init__(
-        self, hint: object, encoding: Encoding, types: TypeRegistry, *, dicts_as_records: bool = False
+        self,
+        hint: object,
+        encoding: Encoding,
+        types: TypeRegistry,
+        *,
+        dicts_as_records: bool = False,
+        reads_notes: bool = True,
     ) -> None:
         self._annotation = hint
         self.hint: Any = adapt_hint(hint, types)
         self._types = types
         self._encoding: Encoding = encoding
         self._dicts_as_records = dicts_as_records
-        self._packer = Packer(types, encoding, _convert)
         self._encode = get_encoder(encoding)
         self._decode_untyped = partial(decode_untyped, encoding=encoding)
         self._decode_plain = make_decoder(encoding, self.hint, decode_hook)
         self._type_to_restore = find_type_to_restore(self.hint)
         parts = list(walk_types(info.type_info(self.hint)))
         custom = [part.cls for part in parts if isinstance(part, info.CustomType)]
+        # msgspec's own unions are unambiguous. Only a `OneOf` or a model can choose a member that is merely equal.
+        self._union_classes = find_union_classes(hint) if custom else frozenset()
+        make_packer = partial(Packer, types, encoding, _convert, union_classes=self._union_classes)
+        self._packer = make_packer(reads_notes=reads_notes)
         self._is_untyped = any(isinstance(part, info.AnyType) for part in parts) or any(
             cls is object or isinstance(cls, OneOf) for cls in custom
         )
         self._is_native = all(map(is_native, parts))
         # A native annotation can still turn an integer into a float, or drop the keys that a TypedDict lacks.
         self._may_convert = any(isinstance(part, info.FloatType | info.TypedDictType) for part in parts)
-        self._has_dicts = any(isinstance(part, info.DictType) for part in parts)
+        self._has_dicts = any(isinstance(part, DICT_TYPES) for part in parts)
         # `encode` normally trusts `==` to show that the plain form is exact. But equality ignores the name of a time
         # zone, the order of an OrderedDict and some fields of records, so such values need a closer inspection.
         is_lossy = self._has_dicts or any(isinstance(part, info.DateTimeType | info.TimeType) for part in parts)
@@ -163,7 +177,7 @@ class ValueCodec:
         if any(map(is_pydantic_model, members)):
             from echomq.serialization.model_reader import ModelReader  # noqa: PLC0415 - few tasks need it
 
-            self._model_packer = Packer(types, encoding, _convert, checks_models=False)
+            self._model_packer = make_packer(checks_models=False)
             self._model_reader = ModelReader.find(self.hint)
         self.has_classes = bool(classes)
         self._decode_input = make_decoder(encoding, self.hint, _input_hook) if custom else self._decode_plain
@@ -190,15 +204,19 @@ class ValueCodec:
 
         `with_tags` writes the tags that this annotation makes redundant, for a reader with another annotation.
         """
+        return self.collect_and_encode(value, with_tags=with_tags)[1]
+
+    def collect_and_encode(self, value: object, *, with_tags: bool = False) -> tuple[object, bytes]:
+        """Like `encode`, but first return the value that was written, in which lists have replaced any generators."""
         try:
             try:
-                return self._encode_checked(value, with_tags=with_tags)
+                return value, self._encode_checked(value, with_tags=with_tags)
             except Exception as error:
                 reraise_if_from_signal_handler(error)
                 # Iterables such as generators are rare, and the first attempt rejects them without consuming them.
                 if not self._has_iterables or (collected := self._collect(value, self._annotation)) is value:
                     raise
-            return self._encode_checked(collected, with_tags=with_tags)
+            return collected, self._encode_checked(collected, with_tags=with_tags)
         except Exception as error:
             raise self._translate(error) from _root_cause(error)
 
@@ -279,7 +297,13 @@ class ValueCodec:
             # Most models survive in their JSON form. Only if one does not is each model tried on its own.
             try:
                 encoded = self._encode(self._model_packer.pack(value))
-                check_equivalent(value, self._decode(encoded), find_type=self._types.find, exact_sequences=True)
+                check_equivalent(
+                    value,
+                    self._decode(encoded),
+                    find_type=self._types.find,
+                    union_classes=self._union_classes,
+                    exact_sequences=True,
+                )
             except Exception as error:
                 reraise_if_from_signal_handler(error)
             else:
@@ -306,6 +330,8 @@ class ValueCodec:
                 if self._is_untyped:  # Nothing would turn a list back into a tuple.
                     return None
                 self._check(value, decoded)
+            elif self._union_classes:
+                self._check(value, decoded)
         except Exception as error:
             reraise_if_from_signal_handler(error)
             return None
@@ -314,7 +340,13 @@ class ValueCodec:
     def _check(self, value: object, decoded: object) -> None:
         if type(value) in _SCALARS and type(decoded) is type(value) and decoded == value:
             return
-        check_equivalent(value, decoded, find_type=self._types.find, dicts_as_records=self._dicts_as_records)
+        check_equivalent(
+            value,
+            decoded,
+            find_type=self._types.find,
+            union_classes=self._union_classes,
+            dicts_as_records=self._dicts_as_records,
+        )
 
     def _collect(self, value: Any, hint: Any) -> Any:
         """Replace generators, ranges, views and similar objects wherever the annotation asks for a collection."""
@@ -366,14 +398,14 @@ class LenientCodec(ValueCodec):
         self._can_mark = can_mark
         self._mark = self._encode(tagged(UNCHECKED_TAG, 0)).rstrip(b"0}\0")  # Everything before the value.
 
-    def encode(self, value: object, *, with_tags: bool = False) -> bytes:
+    def collect_and_encode(self, value: object, *, with_tags: bool = False) -> tuple[object, bytes]:
         """Serialize a value. Raises `InvalidValueError` only if it cannot be serialized without the annotation."""
         try:
-            return super().encode(value, with_tags=with_tags)
+            return super().collect_and_encode(value, with_tags=with_tags)
         except InvalidValueError as error:
             encoded = self._fall_back(error, lambda: self._untyped.encode(value, with_tags=with_tags))
         # Without the mark, the reader would convert what it can, such as a string to a UUID.
-        return self._encode(tagged(UNCHECKED_TAG, msgspec.Raw(encoded))) if self._can_mark else encoded
+        return value, self._encode(tagged(UNCHECKED_TAG, msgspec.Raw(encoded))) if self._can_mark else encoded
 
     def decode(self, encoded: bytes | msgspec.Raw) -> Any:
         """Deserialize a value. Raises `InvalidValueError` only if that also fails without the annotation."""
@@ -432,7 +464,7 @@ class _Canonicalizer:
         if custom is not None and custom.encode is not None:
             self.encoded_types.add(custom.name)
             kind, parts = custom.name, [self.canonicalize(custom.encode(value))]
-        elif isinstance(value, dict):
+        elif isinstance(value, DICTS):
             kind, parts = "dict", self._canonicalize_pairs(value.items())
         elif isinstance(value, set | frozenset):
             kind, parts = "set", sorted(map(self.canonicalize, value))
@@ -442,8 +474,8 @@ class _Canonicalizer:
             fields = dict(value) if is_pydantic_model(cls) else {name: getattr(value, name, UNSET) for name in names}
             kind = cls.__name__
             parts = self._canonicalize_pairs(field for field in fields.items() if field[1] is not UNSET)
-        else:
-            kind, parts = "", [self._encode_tagged(value)]
+        else:  # The class note of a `PurePath` is not part of its key.
+            kind, parts = "", [self._encode_tagged(Path(str(value)) if isinstance(value, PurePath) else value)]
         return _join((kind, parts))
 
     def _canonicalize_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> list[bytes]:
@@ -477,18 +509,23 @@ def decode_stored_value(encoded: bytes | msgspec.Raw, encoding: Encoding) -> Any
 
 @cache
 def _untyped_codec(encoding: Encoding) -> ValueCodec:
-    return ValueCodec(Any, encoding, TypeRegistry())
+    return ValueCodec(Any, encoding, TypeRegistry(), reads_notes=False)
 
 
 def decode_hook(cls: Any, value: Any, *, is_input: bool = False) -> object:
     """Convert a decoded value to a class that msgspec does not support natively."""
     if isinstance(cls, OneOf):
-        return _convert_to_member(value, cls.members, _convert_input if is_input else _convert)
+        member = _convert_to_member(value, cls.members, _convert_input if is_input else _convert)
+        if cls.choices and member not in cls.choices:
+            raise UnknownNameError(f"Invalid enum value {member!r:.100}")
+        return member
     cls = typing.get_origin(cls) or cls
     if isinstance(value, cls):
         return value
     if is_pydantic_model(cls):
         return load_model(cls, value, None if is_input else restore_model_fields)
+    if isinstance(value, PurePath) and issubclass(cls, PurePath):
+        return cls(value)
     expected = str if cls is JobId or issubclass(cls, PurePath) else _scalar_base(cls)
     if type(value) is not expected and (expected, type(value)) != (float, int):
         raise InvalidValueError(f"Expected `{cls.__name__}`, got `{type_name(value)}`")
@@ -527,8 +564,8 @@ def _convert_with_msgspec(value: object, hint: Any, hook: DecodeHook = decode_ho
 
 
 def _unwrap_int_members(value: Any) -> Any:
-    if type(value) is dict:
-        return {_unwrap_int_members(key): _unwrap_int_members(item) for key, item in value.items()}
+    if type(value) in DICTS:
+        return type(value)({_unwrap_int_members(key): _unwrap_int_members(item) for key, item in value.items()})
     if type(value) in (list, tuple, set, frozenset):
         return type(value)(map(_unwrap_int_members, value))
     return value.value if isinstance(value, Enum) and type(value.value) is int else value
@@ -538,7 +575,11 @@ def _convert_to_member(value: object, members: tuple[Any, ...], convert: Convert
     """Convert a value to the member of a union that has its class, or else to the first member that accepts it."""
     errors: list[InvalidValueError] = []
     for member in sorted(members, key=lambda member: not _is_instance(value, member)):
-        if _is_instance(value, member) and type(value).__module__ != "builtins" and not isinstance(value, ModelFields):
+        if (
+            _is_instance(value, member)
+            and type(value).__module__ != "builtins"
+            and not isinstance(value, _MODEL_FIELDS)
+        ):
             return value  # It was restored from its tag.
         try:
             return convert(value, member)
@@ -556,7 +597,7 @@ def _convert_to_member(value: object, members: tuple[Any, ...], convert: Convert
 
 def _is_instance(value: object, hint: object) -> bool:
     cls = typing.get_origin(hint) or hint
-    return is_pydantic_model(cls) if isinstance(value, ModelFields) else cls in type(value).__mro__
+    return is_pydantic_model(cls) if isinstance(value, _MODEL_FIELDS) else cls in type(value).__mro__
 
 
 def _to_collection(value: Any, origin: object) -> object:

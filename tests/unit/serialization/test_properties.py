@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, reject
 from hypothesis import strategies as st
 
 from echomq.errors import DecodeError, InvalidArgumentsError, UnknownTaskError
@@ -14,7 +14,7 @@ from echomq.serialization.codecs import Encoding
 from echomq.tasks import Context
 from echomq.testing import FakeJob
 from tests.unit.engine.tasks.helpers import FakeApp, make_app, round_trip
-from tests.unit.engine.tasks.strategies import ANYTHING, Case, cases, is_same
+from tests.unit.engine.tasks.strategies import ANYTHING, Case, cases, is_identical, is_same, union_cases
 
 ENCODINGS: list[Encoding] = ["json", "msgpack"]
 NAMES = ["user_id", "größe", "type_", "_private", "name", "self", "args", "task", "v", "lane"]
@@ -49,7 +49,21 @@ def test_valid_value_round_trips(encoding: Encoding, data: st.DataObject) -> Non
     case = data.draw(cases(encoding))
     value = data.draw(case.values)
 
-    assert is_same(round_trip(single_argument_task(case, encoding), value)["value"], value)
+    assert is_identical(round_trip(single_argument_task(case, encoding), value)["value"], value)
+
+
+@pytest.mark.slow
+@all_encodings
+@given(data=st.data())
+def test_member_of_a_union_keeps_its_class_or_is_rejected(encoding: Encoding, data: st.DataObject) -> None:
+    case = data.draw(union_cases(encoding))
+    value = data.draw(case.values)
+
+    try:
+        received = round_trip(single_argument_task(case, encoding), value)["value"]
+    except InvalidArgumentsError:
+        reject()
+    assert is_identical(received, value)
 
 
 @pytest.mark.slow

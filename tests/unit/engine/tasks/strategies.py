@@ -4,20 +4,20 @@ import enum
 import math
 import types
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path, PurePath
-from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
+from typing import Any, Literal, NamedTuple, NotRequired, TypedDict, Union
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgspec
 from hypothesis import strategies as st
 
-from echomq.serialization.codecs import Encoding
+from echomq.serialization.codecs import DICTS, FROZEN_DICTS, Encoding
 
-__all__ = ["ANYTHING", "Case", "cases", "is_same"]
+__all__ = ["ANYTHING", "Case", "cases", "is_identical", "is_same", "union_cases"]
 
 EARLIEST = datetime(1921, 1, 1)  # noqa: DTZ001 - Hypothesis adds the time zone
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -35,6 +35,19 @@ class Color(enum.Enum):
 class Level(enum.IntEnum):
     LOW = 1
     HIGH = 2
+
+
+class Plan(enum.StrEnum):
+    RED = "red"
+    GOLD = "gold"
+
+
+class Metal(enum.StrEnum):
+    GOLD = "gold"
+
+
+class UserId(int):
+    pass
 
 
 @dataclass(frozen=True)
@@ -96,6 +109,8 @@ def _leaves(encoding: Encoding) -> list[Case]:
         Case(PurePath, TEXT.map(PurePath), (1, None, "a/b")),
         Case(Color, st.sampled_from(Color), (1, "green", None)),
         Case(Level, st.sampled_from(Level), (3, "LOW", None)),
+        Case(Plan, st.sampled_from(Plan), (1, "green", None)),
+        Case(Literal[Color.RED, Plan.GOLD], st.sampled_from([Color.RED, Plan.GOLD]), (Color.BLUE, "blue", None)),
         Case(Literal["a", 1], st.sampled_from(["a", 1]), ("b", 2, None)),
         Case(Address, st.builds(Address, TEXT, st.none() | integers), (1, "app", None, {"street": 1}, {})),
         Case(
@@ -129,6 +144,12 @@ def _dict_of(case: Case) -> Case:
     return Case(types.GenericAlias(dict, (str, case.hint)), maps, (1, None, {"a": case.invalid_values[0]}, {1: 1}))
 
 
+def _frozen_dict_of(case: Case) -> Case:
+    [cls] = FROZEN_DICTS
+    maps = st.dictionaries(TEXT, case.values, max_size=3).map(cls)
+    return Case(types.GenericAlias(cls, (str, case.hint)), maps, (1, None, cls(a=case.invalid_values[0])))
+
+
 def _optional(case: Case) -> Case:
     if case.hint is None:
         return case
@@ -140,7 +161,34 @@ def _optional(case: Case) -> Case:
 def cases(encoding: Encoding) -> st.SearchStrategy[Case]:
     """Generate a simple type, optionally nested in containers."""
     leaves = st.sampled_from(_leaves(encoding))
-    wrappers = (_list_of, _pair_of, _tuple_of, _dict_of, _optional)
+    return _nested(leaves)
+
+
+def union_cases(encoding: Encoding) -> st.SearchStrategy[Case]:
+    """Generate unions, whose members often have values that are equal or are stored alike."""
+    small = st.integers(1, 2)
+    lookalikes = [
+        Case(str, st.sampled_from(["red", "gold", "1"]), (None,)),
+        *(Case(cls, st.sampled_from(cls), (None,)) for cls in (Plan, Metal, Color, Level)),
+        *(Case(cls, small.map(cls), (None,)) for cls in (int, UserId, Decimal)),
+        *(Case(cls, st.just(cls(b"a")), (None,)) for cls in (bytes, bytearray)),
+        *(Case(cls[int], st.lists(small).map(cls), (None,)) for cls in (list, set, frozenset)),
+        *(Case(cls[str, int], st.just(cls(a=1)), (None,)) for cls in DICTS),  # type: ignore[index]
+        Case(tuple[int, float], st.just((1, 0.5)), (None,)),
+        Case(Point, st.just(Point(1, 0.5)), (None,)),
+    ]
+    members = st.sampled_from(lookalikes) | st.sampled_from(lookalikes).map(_list_of)
+    alike = st.integers(0, len(lookalikes) - 3).flatmap(lambda start: st.permutations(lookalikes[start : start + 3]))
+    return _nested((alike | st.lists(members | st.sampled_from(_leaves(encoding)), min_size=2, max_size=3)).map(_union))
+
+
+def _union(members: list[Case]) -> Case:
+    hint = Union[tuple(member.hint for member in members)]  # type: ignore[valid-type]  # noqa: UP007 - built at runtime
+    return Case(hint, st.one_of([member.values for member in members]), (object(),))
+
+
+def _nested(leaves: st.SearchStrategy[Case]) -> st.SearchStrategy[Case]:
+    wrappers = (_list_of, _pair_of, _tuple_of, _dict_of, _optional, *(_frozen_dict_of for _ in FROZEN_DICTS))
     return st.recursive(
         leaves, lambda inner: st.builds(lambda wrap, case: wrap(case), st.sampled_from(wrappers), inner)
     )
@@ -168,10 +216,26 @@ ANYTHING = st.recursive(
         | st.dictionaries(st.text(max_size=5) | st.integers(), inner, max_size=3)
         | st.sets(st.integers(), max_size=3)
         | st.frozensets(st.text(max_size=3), max_size=3)
+        | st.one_of([st.dictionaries(TEXT, inner, max_size=3).map(cls) for cls in FROZEN_DICTS])
     ),
     max_leaves=8,
 )
 """Arbitrary values, including some that cannot be serialized."""
+
+
+def is_identical(left: Any, right: Any) -> bool:
+    """Like `is_same`, but every part also has to have the same class, and a time has to have the same named zone."""
+    if type(left) is not type(right) or not is_same(left, right):
+        return False
+    if isinstance(left, datetime | time):
+        return getattr(left.tzinfo, "key", None) == getattr(right.tzinfo, "key", None)
+    if isinstance(left, Mapping):
+        return is_identical(set(left), set(right)) and all(is_identical(left[key], right[key]) for key in left)
+    if isinstance(left, set | frozenset):
+        return all(any(is_identical(item, other) for other in right) for item in left)
+    if is_dataclass(left):
+        return all(is_identical(getattr(left, field.name), getattr(right, field.name)) for field in fields(left))
+    return not isinstance(left, list | tuple) or all(map(is_identical, left, right, strict=True))
 
 
 def is_same(left: Any, right: Any) -> bool:
