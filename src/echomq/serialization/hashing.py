@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Raw
 
-from echomq.serialization.codecs import DecodeHook, Encoding, InvalidValueError, split_map
+from echomq.serialization.codecs import DICTS, DecodeHook, Encoding, InvalidValueError, split_map
 
 MIN_CHECKED_BYTES: Final = 2048
 """A smaller value has too few keys to be slow."""
@@ -85,11 +85,11 @@ class KeyChecker:
 
     def check_decoded(self, value: Any) -> None:
         """Check a value that is about to be converted to the annotation."""
-        if self.has_typed_keys and isinstance(value, dict | list | tuple | set | frozenset):
-            for item in (*value, *value.values()) if isinstance(value, dict) else value:
+        if self.has_typed_keys and isinstance(value, (*DICTS, list, tuple, set, frozenset)):
+            for item in (*value, *value.values()) if isinstance(value, DICTS) else value:
                 self.check_decoded(item)
             for hint, for_dict in self._key_hints:
-                if for_dict == isinstance(value, dict) and len(value) > _BATCH_SIZE // 2:
+                if for_dict == isinstance(value, DICTS) and len(value) > _BATCH_SIZE // 2:
                     convert = partial(msgspec.convert, type=hint, strict=False, dec_hook=self._hook)
                     _check_readable(value, convert, for_dict=for_dict)
 
