@@ -163,7 +163,7 @@ def encode_call(
 
 def _check_keys(fields: Mapping[str, Any], copies: Mapping[str, int | None], *, is_scheduled: bool) -> None:
     """Reject the keys that would have no effect. A key of `copies` may only repeat the value of its option."""
-    known = (*_KEYS, "scheduled", "expires_in_ms") if is_scheduled else (*_KEYS, "expires_at")
+    known = (*_KEYS, "used_fields", *(("scheduled", "expires_in_ms") if is_scheduled else ("expires_at",)))
     for key, value in fields.items():
         if key in known or (key in copies and value in (None, copies[key])):
             continue

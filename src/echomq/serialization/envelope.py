@@ -71,6 +71,9 @@ RERUN_STEPS_HEADER: Final = "rerun-steps"
 Compression = Literal["zlib"]
 """The format in which a task's large arguments are compressed."""
 
+UsedFields = tuple[tuple[str, str, tuple[str, ...]], ...]
+"""The fields of the arguments that a worker must know in order to run the job. See `used_fields.py`."""
+
 _MIN_COMPRESSED_BYTES: Final = 1024
 _MAX_DECOMPRESSED_BYTES: Final = 8 * 1024 * 1024
 _ZLIB_LEVEL: Final = 1  # Producers may compress on an event loop.
@@ -153,6 +156,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         by_name: Whether the producer only knew the name of the task, and so could not know its `limit` option.
         untyped: Whether the arguments were never instances of the task's classes, so that the task gets what their
             `__post_init__` makes of them.
+        used_fields: See `UsedFields`.
         compression: The format of the arguments, if they are compressed.
         expires_at: The deadline for starting the job, in Unix milliseconds on the server clock.
         scheduled: Whether this is the payload of a schedule, so that the job's row has its tick.
@@ -182,6 +186,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     v: Annotated[int, Meta(ge=1, le=MAX_VERSION)] = 1
     by_name: bool = False
     untyped: bool | None = None
+    used_fields: UsedFields | None = None
     compression: str | None = None
     expires_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     scheduled: bool = False
@@ -508,6 +513,7 @@ class EnvelopeWriter:
         workflow: NodeLink | None = None,
         tags: Sequence[str] = (),
         secrets: Sequence[str] = (),
+        used_fields: UsedFields = (),
     ) -> bytes:
         """Return an envelope that includes the optional fields that are set."""
         optional = {
@@ -521,6 +527,7 @@ class EnvelopeWriter:
             "due_at": due_at,
             "headers": dict(headers) if headers else None,
             "secrets": secrets or None,
+            "used_fields": used_fields or None,
             "workflow": workflow,
         }
         present = {key: value for key, value in optional.items() if value is not None}

@@ -270,7 +270,7 @@ def test_task_receives_the_size_that_the_file_had_when_it_was_enqueued(tmp_path:
 
     (path := tmp_path / "report").write_text("abc")
     arguments: Any = echo_task(File).definition.schema.codec
-    stored = arguments.encode((File(path),), {})
+    stored = arguments.encode((File(path),), {})[0]
     path.write_text("abcdefgh")
     assert arguments.decode(stored).value.size == 3
 
@@ -279,7 +279,7 @@ def test_task_receives_the_size_that_the_file_had_when_it_was_enqueued(tmp_path:
 @all_examples
 def test_argument_and_result_keep_their_fields(hint: Any, sent: object, encoding: Encoding) -> None:
     schema: Any = echo_task(hint, encoding).definition.schema
-    argument, result = schema.codec.encode((sent,), {}), schema.results.encode(sent)
+    argument, result = schema.codec.encode((sent,), {})[0], schema.results.encode(sent)
     DISK.size = 8
     assert repr(schema.codec.decode(argument).value) == repr(sent)
     assert repr(schema.results.decode(result)) == repr(sent)
@@ -289,7 +289,7 @@ def test_argument_and_result_keep_their_fields(hint: Any, sent: object, encoding
 def test_value_that_is_already_out_of_date_can_be_enqueued(hint: Any, sent: object) -> None:
     arguments: Any = echo_task(hint).definition.schema.codec
     DISK.size = 8
-    assert repr(arguments.decode(arguments.encode((sent,), {})).value) == repr(sent)
+    assert repr(arguments.decode(arguments.encode((sent,), {})[0]).value) == repr(sent)
 
 
 @pytest.mark.parametrize("cls", [Upload, ModelUpload])
@@ -305,7 +305,7 @@ def test_registered_class_keeps_its_fields() -> None:
     app = EchoMQ()
     app.register_type(Upload)
     arguments: Any = echo_task(Any, app=app).definition.schema.codec
-    stored = arguments.encode(([Upload("a")],), {})
+    stored = arguments.encode(([Upload("a")],), {})[0]
     DISK.size = 8
     assert arguments.decode(stored).value[0].size == 3
 
@@ -367,7 +367,7 @@ def test_fields_that_post_init_has_not_changed_are_not_replaced(later_size: int)
     orders: Any = echo_task(Order).definition.schema.codec
     carts: Any = echo_task(Cart).definition.schema.codec
     sent_order, sent_cart = Order(name="a", lines=[Line()]), Cart([Line()], {"id": uuid4()}, [9, 1, 17])
-    stored_order, stored_cart = orders.encode((sent_order,), {}), carts.encode((sent_cart,), {})
+    stored_order, stored_cart = orders.encode((sent_order,), {})[0], carts.encode((sent_cart,), {})[0]
     DISK.size = later_size
     order, cart = orders.decode(stored_order).value, carts.decode(stored_cart).value
     assert (order, cart) == (sent_order, sent_cart)

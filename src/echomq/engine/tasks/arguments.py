@@ -40,10 +40,12 @@ from echomq.serialization.codecs import (
     reraise_if_from_signal_handler,
     split_map,
 )
+from echomq.serialization.envelope import UsedFields
 from echomq.serialization.hashing import MIN_CHECKED_BYTES
 from echomq.serialization.hints import name_actual_class
 from echomq.serialization.plain import COMPARABLE_CLASSES
 from echomq.serialization.tags import TAG_KEY, TypeRegistry, find_tag
+from echomq.serialization.used_fields import FieldCollector, find_dict_keys
 from echomq.serialization.values import LenientCodec, RandomizedValueError, ValueCodec, Warn, decode_hook
 
 Arguments = msgspec.Struct
@@ -84,6 +86,7 @@ class ArgumentCodec:
         "_codecs",
         "_decode",
         "_decodes_at_once",
+        "_dict_keys",
         "_encode",
         "_has_optional",
         "_is_simple",
@@ -99,6 +102,7 @@ class ArgumentCodec:
         "_split_map",
         "_struct",
         "_task",
+        "_types",
         "_untyped",
         "_var_keyword",
         "_var_positional",
@@ -124,6 +128,10 @@ class ArgumentCodec:
             if warn is None
             else LenientCodec(param.hint, encoding, types, warn_of, param.name, can_mark=not param.is_variadic)
             for param in parameters
+        }
+        self._types = types
+        self._dict_keys = {
+            param.name: find_dict_keys(param.hint) for param in parameters if self._codecs[param.name].has_classes
         }
         # For upgrades, which see the arguments of an older version without their annotations.
         self._untyped = ValueCodec(Any, encoding, types)
@@ -161,8 +169,8 @@ class ArgumentCodec:
         """Return the keywords that the function does not accept."""
         return set() if self._var_keyword else set(names) - self._names
 
-    def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-        """Serialize the arguments of a call, and verify that the worker will get the same values.
+    def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[bytes, UsedFields]:
+        """Serialize the arguments of a call, verify that the worker will get the same values, and list their fields.
 
         Raises:
             InvalidArgumentsError: The arguments do not match the signature or do not survive serialization.
@@ -178,7 +186,7 @@ class ArgumentCodec:
             if _FAST_CLASSES.issuperset(map(type, astuple(bound))):
                 encoded = self._encode(bound)
                 if self._decode(encoded) == bound and not (self._accepts_objects and find_tag(encoded)):
-                    return encoded
+                    return encoded, ()
         except Exception as error:
             reraise_if_from_signal_handler(error)
         return self._encode_each({name: value for name, value in asdict(bound).items() if value is not UNSET})
@@ -198,30 +206,33 @@ class ArgumentCodec:
 
     def encode_partial(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any], is_open: Callable[[object], bool]
-    ) -> tuple[bytes, list[OpenArgument]]:
+    ) -> tuple[bytes, UsedFields, list[OpenArgument]]:
         """Like `encode`, but store null for each open argument, and also return those arguments.
 
         `fill_arguments` replaces the nulls once the results are known.
         """
         hints = {param.name: param.hint for param in self._signature.parameters}
         arguments = self._bind(args, kwargs)
+        fields = FieldCollector(self._types) if self.has_classes or self._types.by_class else None
         variadic, keywords = self._var_positional or "", self._var_keyword or ""
         # Any single value of `*args` or `**kwargs` can be open, but their codecs only encode whole containers. So wrap
         # each value in a list or dict of its own, encode that, and take the encoded value out again.
         rest = [
             OpenArgument("", f"*{variadic}", _item_hint(hints[variadic]), item)
             if is_open(item)
-            else self._split_array(self._encode_value(variadic, [item]))[0]
+            else self._split_array(self._encode_value(variadic, [item], fields))[0]
             for item in arguments.pop(variadic, ())
         ]
         extra = {
             key: OpenArgument(key, key, _item_hint(hints[keywords]), item)
             if is_open(item)
-            else self._split_map(self._encode_value(keywords, {key: item}))[key]
+            else self._split_map(self._encode_value(keywords, {key: item}, fields))[key]
             for key, item in arguments.pop(keywords, {}).items()
         }
         named = {
-            name: OpenArgument(name, name, hints[name], value) if is_open(value) else self._encode_value(name, value)
+            name: OpenArgument(name, name, hints[name], value)
+            if is_open(value)
+            else self._encode_value(name, value, fields)
             for name, value in arguments.items()
         }
         stored = self._arrange(named, rest, extra)
@@ -231,7 +242,7 @@ class ArgumentCodec:
             if isinstance(value, OpenArgument):
                 found.append(value._replace(key=f"{_POSITIONAL_KEY}{position}"))
                 positional[position] = None
-        return self._encode(stored), found
+        return self._encode(stored), fields.list_used() if fields else (), found
 
     def decode(self, encoded: bytes | Raw) -> Arguments:
         """Deserialize and validate stored arguments.
@@ -258,6 +269,27 @@ class ArgumentCodec:
         if not self.has_classes:
             return self.decode(encoded)
         return self._decode_each(encoded, self._codecs.keys() - map(self._parameter_of, result_keys))
+
+    def decode_used(self, encoded: bytes | Raw, used: UsedFields, result_keys: Iterable[str] | None) -> Arguments:
+        """Like `decode`, but raise `SignatureMismatchError` instead of dropping a field that the producer has used.
+
+        With `result_keys`, the arguments are decoded as by `decode_input`.
+        """
+        try:
+            arguments = self.decode(encoded) if result_keys is None else self.decode_input(encoded, result_keys)
+        except DecodeError as error:
+            # A named tuple is stored as an array, whose unknown fields msgspec rejects instead of dropping them.
+            has_array = any(name.isdigit() for _, _, names in used for name in names)
+            if has_array and str(error.__context__).startswith("Expected `array` of length"):
+                raise SignatureMismatchError(self._task, error.reason, parameter=error.parameter) from None
+            raise
+        known = FieldCollector(self._types, is_reader=True)
+        for name, value in asdict(arguments).items():
+            if type(value) not in _FAST_CLASSES:
+                known.add(name, value, self._dict_keys.get(name, frozenset()))
+        if (unknown := known.find_unknown(used)) is not None:
+            raise SignatureMismatchError(self._task, f"unknown field {unknown!r:.200}")
+        return arguments
 
     def _parameter_of(self, key: str) -> str | None:
         if not key.startswith(_POSITIONAL_KEY):
@@ -375,8 +407,8 @@ class ArgumentCodec:
                 value = getattr(self.decode_some(encoded, [name]), name)
             except DecodeError:  # It is the placeholder for the result of another workflow node.
                 continue
-            if value is not UNSET and derive(self._encode_each({name: value})) != derive(
-                self._encode_each({name: value})
+            if value is not UNSET and derive(self._encode_each({name: value})[0]) != derive(
+                self._encode_each({name: value})[0]
             ):
                 reason = f"`{name}` is encoded differently each time. {remedy} {_RANDOMIZED_HINT}"
                 raise InvalidArgumentsError(self._task, reason, parameter=name)
@@ -432,13 +464,15 @@ class ArgumentCodec:
             reason += f". {SUPPLIED_HINT}"
         raise self._invalid_arguments(reason, None if match is None else match[1])
 
-    def _encode_each(self, arguments: Mapping[str, Any]) -> bytes:
-        stored = {name: self._encode_value(name, value) for name, value in arguments.items()}
+    def _encode_each(self, arguments: Mapping[str, Any]) -> tuple[bytes, UsedFields]:
+        fields = FieldCollector(self._types) if self.has_classes or self._types.by_class else None
+        stored = {name: self._encode_value(name, value, fields) for name, value in arguments.items()}
+        used = fields.list_used() if fields else ()
         if self._is_simple:
-            return self._encode(stored)
+            return self._encode(stored), used
         rest = self._split_array(stored.pop(self._var_positional)) if self._var_positional in stored else []
         extra = self._split_map(stored.pop(self._var_keyword)) if self._var_keyword in stored else {}
-        return self._encode(self._arrange(stored, rest, extra))
+        return self._encode(self._arrange(stored, rest, extra)), used
 
     def _arrange(self, stored: dict[str, Any], rest: list[Any], extra: dict[str, Any]) -> dict[str, Any]:
         """Combine the named arguments with `*args` and `**kwargs` in their stored form."""
@@ -447,15 +481,20 @@ class ArgumentCodec:
         positional = [*map(stored.pop, unnamed), *rest]
         return {_POSITIONAL_KEY: positional, **stored, **extra} if positional else stored | extra
 
-    def _encode_value(self, name: str, value: Any) -> Raw:
+    def _encode_value(self, name: str, value: Any, fields: FieldCollector | None = None) -> Raw:
         try:
-            return Raw(self._codecs[name].encode(list(value) if name == self._var_positional else value))
+            sent, encoded = self._codecs[name].collect_and_encode(
+                list(value) if name == self._var_positional else value
+            )
         except InvalidValueError as error:
             if self._is_secret(name):  # The reason and the cause can quote the value.
                 raise self._invalid_arguments(_describe_hidden(name, error), name) from None
             if not error.path:
                 error.reason = name_actual_class(error.reason, value)
             raise self._invalid_arguments(error.describe(f"$.{name}"), name) from error.__cause__
+        if fields is not None and type(sent) not in _FAST_CLASSES:
+            fields.add(name, sent, self._dict_keys.get(name, frozenset()))
+        return Raw(encoded)
 
     def _invalid_arguments(self, reason: str, parameter: str | None) -> InvalidArgumentsError:
         for param in self._signature.parameters:

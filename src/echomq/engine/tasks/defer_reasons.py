@@ -38,7 +38,7 @@ class DeferReason(Enum):
     ARGUMENT_MISMATCH = (
         "argument_mismatch",
         "the job's arguments do not fit the task's parameters",
-        "deploy a task that accepts them: give a new parameter a default, and restore a removed one",
+        "deploy a task that accepts them: give a new parameter a default, and restore a removed parameter or field",
     )
     UNKNOWN_TYPE = (
         "unknown_type",

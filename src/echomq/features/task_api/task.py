@@ -430,10 +430,10 @@ class Task[**P, R]:
         codec = self.definition.schema.codec
         if kwargs and (unknown := codec.unknown_names(kwargs)):
             raise unexpected_keyword_error(self.name, min(unknown), codec.names)
-        encoded = codec.encode(args, kwargs)
+        encoded, used_fields = codec.encode(args, kwargs)
         if self.definition.limit is not None:
             self.definition.check_cost(encoded)
-        return Message(self.definition, encoded, self.resolved_options)
+        return Message(self.definition, encoded, self.resolved_options, used_fields)
 
     def _to_messages(self, items: Iterable[object]) -> list[Message[R]]:
         job_id = self.resolved_options.job_id

@@ -261,9 +261,9 @@ class Node(Workflow[R_co]):
         codec = definition.schema.codec
         args, kwargs = codec.fill_missing(self.args, self.kwargs, _PREVIOUS)
         if any(map(_is_open, (*args, *kwargs.values()))):
-            encoded, open_arguments = codec.encode_partial(args, kwargs, _is_open)
+            encoded, used_fields, open_arguments = codec.encode_partial(args, kwargs, _is_open)
         else:
-            encoded, open_arguments = codec.encode(args, kwargs), []
+            (encoded, used_fields), open_arguments = codec.encode(args, kwargs), []
         if definition.secret_paths:
             _check_secret_inputs(definition, open_arguments)
         limit = definition.limit
@@ -280,7 +280,7 @@ class Node(Workflow[R_co]):
             definition.check_cost(encoded)  # The worker checks a cost that is the result of another node.
         hint = NoneType if definition.kind is TaskKind.GENERATOR else definition.schema.signature.returns
         open_names = tuple([argument.name for argument in open_arguments])
-        self._message: Message[Any] = Message(definition, encoded, resolved_options, open_names)
+        self._message: Message[Any] = Message(definition, encoded, resolved_options, used_fields, open_names)
         self._backend = backend
         self._open_arguments = open_arguments
         self._parts = [argument.value for argument in open_arguments if argument.value is not _PREVIOUS]

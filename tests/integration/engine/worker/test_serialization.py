@@ -2,6 +2,7 @@
 
 import math
 import threading
+from dataclasses import make_dataclass
 from fractions import Fraction
 from typing import Any
 
@@ -56,6 +57,32 @@ async def test_old_worker_leaves_a_new_argument_for_a_new_worker(app: EchoMQ, qu
 
     async with running_worker(Worker(app, queue, options=fast_options())):
         assert await handle.aresult(timeout=WAIT_TIMEOUT_S) == "new 1 True"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_old_worker_leaves_a_used_field_for_a_new_worker(app: EchoMQ, queue: str, *, is_async: bool) -> None:
+    def declare(owner: EchoMQ, *fields: Any) -> tuple[Any, Any]:
+        def run(refund: Any) -> str:
+            return repr(refund)
+
+        async def run_async(refund: Any) -> str:
+            return repr(refund)
+
+        function, cls = run_async if is_async else run, make_dataclass("Refund", [("order", int), *fields])
+        function.__annotations__["refund"] = cls
+        return owner.task(name="job", queue=queue, max_attempts=1)(function), cls
+
+    task, refund = declare(app, ("amount", int | None, None))
+    async with EchoMQ(app.server) as old_app:
+        declare(old_app)
+        partial, whole = await task.aenqueue(refund(7, amount=5)), await task.aenqueue(refund(8))
+        await Worker(old_app, queue, options=fast_options(), max_jobs=2).arun()
+    assert (await partial.astatus()).unknown_task_count == 1
+    assert await whole.aresult(timeout=WAIT_TIMEOUT_S) == "Refund(order=8)"
+
+    async with running_worker(Worker(app, queue, options=fast_options())):
+        assert await partial.aresult(timeout=WAIT_TIMEOUT_S) == "Refund(order=7, amount=5)"
 
 
 @pytest.mark.slow

@@ -245,7 +245,7 @@ def test_forward_reference_is_resolved_on_first_use() -> None:
 
     function.__globals__["Soon"] = int
     try:
-        assert definition.schema.arguments("json").encode((1,), {}) == b'{"order":1}'
+        assert definition.schema.arguments("json").encode((1,), {})[0] == b'{"order":1}'
         with pytest.raises(InvalidArgumentsError):
             definition.schema.arguments("json").encode(("one",), {})
     finally:
