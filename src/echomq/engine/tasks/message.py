@@ -33,7 +33,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.tags import MAX_TAGS, check_tags
 from echomq.protocol.validation import check_max_attempts, check_priority
-from echomq.serialization.envelope import NO_TIMEOUT_MS, NodeLink
+from echomq.serialization.envelope import NO_TIMEOUT_MS, NodeLink, UsedFields
 from echomq.serialization.values import decode_stored_arguments
 
 
@@ -114,12 +114,14 @@ class Message[R](msgspec.Struct, frozen=True, gc=False):
         definition: The task to run.
         arguments: The serialized arguments.
         options: The options to enqueue the job with.
+        used_fields: The fields of the arguments that a worker must know. Internal.
         open_names: The arguments that a workflow fills in later, which are stored as null until then. Internal.
     """
 
     definition: TaskDefinition
     arguments: bytes
     options: ResolvedOptions
+    used_fields: UsedFields = ()
     open_names: tuple[str, ...] = ()
 
     def expires_at(self, now_ms: int) -> int | None:
@@ -161,7 +163,8 @@ class Message[R](msgspec.Struct, frozen=True, gc=False):
         # The server gets these options separately. The payload has copies, for reruns and for measuring wait time.
         has_copies = options.priority or delay_ms or options.at_ms
         secrets = self.definition.secret_paths
-        if not (has_limits or expires_in_ms or has_copies or options.headers or workflow or tags or secrets):
+        has_lists = tags or secrets or self.used_fields
+        if not (has_limits or expires_in_ms or has_copies or options.headers or workflow or has_lists):
             return writer.write(self.arguments)
         return writer.write_with_options(
             self.arguments,
@@ -177,6 +180,7 @@ class Message[R](msgspec.Struct, frozen=True, gc=False):
             workflow=workflow,
             tags=tags,
             secrets=secrets,
+            used_fields=self.used_fields,
         )
 
     def _render_tags(self) -> tuple[str, ...]:

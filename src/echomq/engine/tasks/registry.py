@@ -186,8 +186,11 @@ class TaskRegistry(Generic[Task_co]):
             # decode its arguments first, because a `DecodeError` would dead-letter the job instead.
             untyped = {} if envelope.v > definition.version else codec.decode_untyped(arguments)
             arguments = codec.encode_untyped(definition.upgrades.apply(untyped, envelope.v))
-        if envelope.untyped:
-            decoded = codec.decode_input(arguments, (envelope.workflow and envelope.workflow.inputs) or ())
+        result_keys = ((envelope.workflow and envelope.workflow.inputs) or ()) if envelope.untyped else None
+        if envelope.used_fields and envelope.v == definition.version:  # An upgrade has seen every field.
+            decoded = codec.decode_used(arguments, envelope.used_fields, result_keys)
+        elif result_keys is not None:
+            decoded = codec.decode_input(arguments, result_keys)
         else:
             decoded = codec.decode(arguments)
         return TaskRequest(definition, envelope, encoding, codec, decoded, timeout_ms, max_attempts)
