@@ -46,7 +46,7 @@ Convert = Callable[[object, Any], Any]
 
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
 _RECORD_TYPES: Final = (info.DataclassType, info.StructType)
-_MAP_TYPES: Final = (info.DataclassType, *DICT_TYPES, info.TypedDictType)
+_MAP_TYPES: Final[tuple[type[info.Type], ...]] = (info.DataclassType, *DICT_TYPES, info.TypedDictType)
 _ARRAY_TYPES: Final = (info.CollectionType, info.TupleType, info.NamedTupleType)
 
 

@@ -12,7 +12,7 @@ one part at a time where they do not, and to find the path of a difference.
 """
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from datetime import datetime, time
@@ -50,7 +50,7 @@ from echomq.serialization.models import get_fields_set, is_pydantic_model
 _ColumnPairs = Iterable[tuple[Column, Column]]
 
 _SEQUENCES: Final = (list, tuple)
-_KEYED: Final = (*DICTS, set, frozenset)
+_KEYED: Final[tuple[type[Collection[Any]], ...]] = (*DICTS, set, frozenset)
 _MODEL_STATE: Final = ("__dict__", "__pydantic_extra__", "__pydantic_private__")
 _get_zone: Final = attrgetter("tzinfo")
 
