@@ -9,7 +9,7 @@ keys are therefore inserted into a scratch table, within a budget of CPU time th
 need. A value that exceeds the budget is rejected.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import repeat
@@ -24,6 +24,7 @@ from echomq.serialization.codecs import DICTS, DecodeHook, Encoding, InvalidValu
 MIN_CHECKED_BYTES: Final = 2048
 """A smaller value has too few keys to be slow."""
 
+_CONTAINERS: Final[tuple[type[Collection[Any]], ...]] = (*DICTS, list, tuple, set, frozenset)
 _MAX_DEPTH: Final = 64  # Each level of an encoded value is scanned again.
 _BATCH_SIZE: Final = 16
 _BASE_BUDGET_S: Final = 0.05
@@ -85,7 +86,7 @@ class KeyChecker:
 
     def check_decoded(self, value: Any) -> None:
         """Check a value that is about to be converted to the annotation."""
-        if self.has_typed_keys and isinstance(value, (*DICTS, list, tuple, set, frozenset)):
+        if self.has_typed_keys and isinstance(value, _CONTAINERS):
             for item in (*value, *value.values()) if isinstance(value, DICTS) else value:
                 self.check_decoded(item)
             for hint, for_dict in self._key_hints:
