@@ -162,6 +162,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         scheduled: Whether this is the payload of a schedule, so that the job's row has its tick.
         tick: The Unix time in milliseconds and the time zone of a tick, for a job whose row does not have them. That
             is a scheduled job in the history, or a rerun of a scheduled job.
+        moved: For the copy of a moved job, the job's first id and the copy's id. See `first_id`.
         expires_in_ms: For the job of a schedule, the deadline for starting it, counted from its tick.
         timeout_ms: Overrides the task's timeout. `NO_TIMEOUT_MS` removes it.
         grace_ms: Overrides the time from the task's timeout to its hard timeout.
@@ -202,6 +203,11 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     secrets: tuple[str, ...] | None = None
     withheld: tuple[str, ...] | None = None
     workflow: NodeLink | None = None
+    moved: tuple[str, str] | None = None
+
+    def first_id(self, job_id: JobId) -> str:
+        """Return the id that the job had before any moves. A rerun has the same payload, but is another job."""
+        return self.moved[0] if self.moved and self.moved[1] == str(job_id) else str(job_id)
 
     def arguments(self, encoding: Encoding, *, max_bytes: int | None = None) -> bytes | Raw:
         """Return the encoded arguments, or an empty map if `args` is absent.
@@ -287,6 +293,7 @@ _READABLE_FIELDS: Final = frozenset(
         "due_at",
         "secrets",
         "workflow",
+        "moved",
     }
 )
 """The fields that stay in plain text with encryption on. Any other field, including a new one, is encrypted."""
@@ -424,6 +431,15 @@ def mark_scheduled(payload: bytes) -> bytes:
     """Return a valid envelope for the jobs of a schedule. Unknown keys are preserved."""
     encoding = decode_envelope(payload)[1]
     return encode(encoding, {**split_map(encoding, payload), "scheduled": True})
+
+
+def mark_moved(payload: bytes, job_id: JobId, copy_id: JobId) -> bytes:
+    """Return the envelope for the copy of a moved job. Any other payload is returned unchanged."""
+    try:
+        envelope, encoding = decode_envelope(payload)
+        return encode(encoding, {**split_map(encoding, payload), "moved": (envelope.first_id(job_id), str(copy_id))})
+    except DecodeError, msgspec.DecodeError, UnicodeError:
+        return payload
 
 
 def add_tick(payload: bytes, at_ms: int, zone: str) -> bytes:
