@@ -54,7 +54,7 @@ from echomq.serialization.encryption import (
     is_encrypted,
     replace_ciphertexts,
 )
-from echomq.serialization.envelope import decrypt_payload, encrypt_payload, transfer_payload
+from echomq.serialization.envelope import decrypt_payload, encrypt_payload, mark_moved, transfer_payload
 from echomq.serialization.history import decrypt_batch
 
 # Matches the prefix of an error that stays readable, such as `cancelled: `. It also matches the empty string.
@@ -415,12 +415,13 @@ def transfer_copy(keyring: Keyring, job_id: JobId, copy: JobCopy) -> JobCopy:
     """Re-encrypt the data of a job that moves to another queue, or raise `MissingKeyError`.
 
     The job gets a new id there, so every ciphertext that `job_id` owns must be encrypted again for `copy.job_id`.
+    The payload also records the earlier id, from which the job's idempotency keys derive.
     """
     owners = job_id.encode(), copy.job_id.encode()
 
     def transfer(name: bytes, stored: bytes) -> bytes:
         if name == b"payload":
-            return transfer_payload(keyring, stored, *owners)
+            return mark_moved(transfer_payload(keyring, stored, *owners), job_id, copy.job_id)
         if (field := _find_field(name.decode(errors="replace"), stored)) is None:
             return stored
         return replace_ciphertexts(stored, lambda ciphertext: keyring.transfer(ciphertext, field, *owners))

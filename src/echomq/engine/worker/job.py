@@ -275,6 +275,8 @@ class ActiveJob(AttemptState):
     has_callbacks: bool = False
     """Whether decoding the payload runs the application's code, and so needs a thread."""
     tick: Tick | None = None
+    unique_keys: frozenset[str] | None = None
+    """The job's unique keys, which the producer reads once the job enqueues its own task."""
     earlier: EarlierAttempts = _FIRST_ATTEMPT
     max_attempts: int | None = None
     timeout_ms: int | None = None
@@ -429,8 +431,10 @@ class ActiveJob(AttemptState):
 
     @property
     def idempotency_scope(self) -> str:
-        """What the job's idempotency keys derive from. A tick that fires again after a failover keeps its keys."""
-        return (self.tick and self.tick.identity) or str(self.job_id)
+        """What the job's idempotency keys derive from. They survive a move, and a tick that fires twice."""
+        if self.tick and self.tick.identity:
+            return self.tick.identity
+        return str(self.job_id) if self.request is None else self.request.envelope.first_id(self.job_id)
 
     @property
     def state(self) -> dict[str, Any]:
