@@ -18,6 +18,7 @@ and sharding, which splits one queue into several shards.
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, Protocol, cast
 
 from msgspec.structs import replace
@@ -35,11 +36,18 @@ from echomq.engine.tasks.handle import HandleBackend, JobHandle
 from echomq.engine.tasks.message import Message, build_job, can_inherit_lane, may_be_on_other_shard, with_options
 from echomq.engine.tasks.middleware import MiddlewareStack, id_of
 from echomq.engine.tasks.options.on_commit import Deferral
-from echomq.errors import EchoMQError, OutcomeUnknownError, PartialEnqueueError, PayloadTooLargeError, QueueFullError
-from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
+from echomq.errors import (
+    EchoMQError,
+    OutcomeUnknownError,
+    PartialEnqueueError,
+    PayloadTooLargeError,
+    QueueFullError,
+    UsageError,
+)
+from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, StoredState, UniqueRule
 from echomq.protocol.enqueue.calls import enqueue_job
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys
+from echomq.protocol.keys import LaneName, QueueKeys, split_pair
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.sizes import check_sizes
@@ -214,6 +222,7 @@ class SyncProducer(SyncJobWriter):
         self._check_references = check_references
         self._max_payload_bytes = max_payload_bytes
         self._unconfirmed_lanes = UnconfirmedLanes()
+        self._self_duplicating: set[str] = set()  # The tasks that `_check_follow_ups` has logged.
 
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
         """Return a handle for an existing job, without contacting the server."""
@@ -249,6 +258,8 @@ class SyncProducer(SyncJobWriter):
             [message] = self.inherit_lane([message])
         if self._middleware.has_producer_hooks or message.options.on_commit:
             return (self._enqueue_with_hooks([message], is_bulk=False))[0]
+        if message.options.unique is not None:
+            self._check_follow_ups([message])
         handle = self._write_message(message)
         # Only tests set this hook, to run jobs in place of a worker.
         if hook := self._sessions.current.hook:
@@ -267,10 +278,52 @@ class SyncProducer(SyncJobWriter):
         messages = self.inherit_lane(messages)
         if self._middleware.has_producer_hooks or any(message.options.on_commit for message in messages):
             return self._enqueue_with_hooks(messages, is_bulk=True)
+        self._check_follow_ups(messages)
         handles = self._write_messages(messages)
         if hook := self._sessions.current.hook:
             hook.on_write(len(handles))
         return handles
+
+    def _check_follow_ups[R](self, messages: Sequence[Message[R]]) -> None:
+        """Raise `UsageError` for a delayed job that would be dropped as a duplicate of the job that enqueues it.
+
+        A job without a delay may come from a signal of a model that the task has saved, so dropping that job is only
+        logged. The server's verdict would come too late for a job that waits for a commit.
+        """
+        if (job := CURRENT_JOB.get()) is None:
+            return
+        for message in messages:
+            task, options = message.definition, message.options
+            if options.unique is None or (task.name, task.queue) != (job.task_name, job.queue):
+                continue
+            key, is_delayed = message.unique_key(), bool(options.delay_ms or options.at_ms)
+            if key is None or (key.rule is not UniqueRule.FINISHED and not (is_delayed and key.period_ms)):
+                continue
+            if (not is_delayed and task.name in self._self_duplicating) or not self._holds(job, key.dedup_id):
+                continue
+            problem = f"Task {task.name} is unique, so the job that it enqueues is a duplicate of the running job"
+            cure = "To run again later, raise `Snooze(seconds)`, or enqueue with `options(unique=False)`."
+            if is_delayed:
+                raise UsageError(f"{problem}. {cure}")
+            self._self_duplicating.add(task.name)
+            logging.getLogger("echomq.worker").warning("%s, and is dropped. %s", problem, cure)
+
+    def _holds(self, job: Any, dedup_id: str) -> bool:
+        """Return whether an `ActiveJob`, or a job of a batch, has this unique key. False if the lookup fails."""
+        from echomq.protocol.queries.calls import get_job  # noqa: PLC0415 - only workers need it
+        from echomq.protocol.queries.records import StoredJob  # noqa: PLC0415
+
+        names = split_pair(dedup_id)
+        # A known key is read again, because a hook can enqueue after its job has ended.
+        if job.unique_keys is None or not job.unique_keys.isdisjoint(names):
+            held = []
+            with suppress(EchoMQError):
+                shards = self._router.list_keys(job.queue)
+                calls = [get_job(keys, each.job_id) for keys in shards for each in getattr(job, "jobs", [job])]
+                rows = [row for row in self._runner.run_all(calls) if isinstance(row, StoredJob)]
+                held = [row.dedup_id for row in rows if row.dedup_id and row.state is StoredState.ACTIVE]
+            job.unique_keys = frozenset(name for pair in held for name in split_pair(pair))
+        return not job.unique_keys.isdisjoint(names)
 
     def _enqueue_with_hooks[R](self, originals: Sequence[Message[R]], *, is_bulk: bool) -> list[JobHandle[R]]:
         """Give each job its id, run `on_enqueue`, and defer or send the jobs. An unsupported `on_commit` raises."""
@@ -281,6 +334,7 @@ class SyncProducer(SyncJobWriter):
         messages, deferral = self._middleware.run_enqueue_hooks(
             [message if message.options.job_id else _with_new_id(message, next(ids)) for message in originals]
         )
+        self._check_follow_ups(messages)
         deferred = self._deferrer.defer(messages, unnamed, deferral)
         if deferred and current_lane() is not None:
             for message in messages:
