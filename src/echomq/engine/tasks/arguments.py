@@ -63,6 +63,10 @@ _RANDOMIZED_HINT: Final = (
 _PARAMETER_IN_TEXT: Final = re.compile(r"argument:? '(\w+)'$")
 
 
+Normalizer = Callable[[tuple[str, ...], Any], object]
+"""Given a path in the arguments and the value there, returns what stands for that value in a key."""
+
+
 class OpenArgument(NamedTuple):
     """An argument that a workflow fills in later with a result. `key` is its stored name, or `*N` for position N."""
 
@@ -329,7 +333,7 @@ class ArgumentCodec:
         except InvalidValueError as error:
             raise DecodeError(self._task, error.describe()) from error.__cause__
 
-    def canonicalize(self, encoded: bytes, names: Sequence[str] | None = None) -> bytes:
+    def canonicalize(self, encoded: bytes, names: Sequence[str] | None, normalize: Normalizer) -> bytes:
         """Return bytes that are the same for equal calls, considering all arguments or only the named ones.
 
         Arguments that equal their default are left out, so adding an optional parameter does not change the result.
@@ -342,8 +346,9 @@ class ArgumentCodec:
             value = getattr(arguments, param.name)
             if value is UNSET or (names is not None and param.name not in names):
                 continue
+            value = normalize((param.name,), value)
             key = self._to_key(param.name, value, "Leave it out with `Unique(by=[...])`, or pass `unique_key=`.")
-            if not (param.has_default and self._is_default(param, key)):
+            if not (param.has_default and self._is_default(param, key, normalize)):
                 parts[param.name] = key
         return msgspec.msgpack.encode(sorted(parts.items()))
 
@@ -370,14 +375,16 @@ class ArgumentCodec:
         rest, extra = values.pop(self._var_positional or "", ()), values.pop(self._var_keyword or "", {})
         return values | name_arguments((), rest, extra)
 
-    def select(self, arguments: Arguments, paths: Sequence[tuple[str, ...]]) -> bytes:
+    def select(self, arguments: Arguments, paths: Sequence[tuple[str, ...]], normalize: Normalizer) -> bytes:
         """Return the key of a task's `limit`: bytes that only depend on the values at paths such as `order.id`.
 
         Raises:
             InvalidArgumentsError: An argument has nothing at its path, or its encoding is randomized.
         """
         remedy = "Give the limit another `key`, such as an id."
-        parts = [self._to_key(path[0], self.value_at(arguments, path, "key"), remedy) for path in paths]
+        parts = [
+            self._to_key(path[0], normalize(path, self.value_at(arguments, path, "key")), remedy) for path in paths
+        ]
         return msgspec.msgpack.encode(parts)
 
     def value_at(self, arguments: Arguments, path: tuple[str, ...], option: str) -> object:
@@ -423,12 +430,12 @@ class ArgumentCodec:
     def _is_secret(self, name: str) -> bool:
         return name in self._signature.secret_names
 
-    def _is_default(self, param: PayloadParameter, key: bytes) -> bool:
+    def _is_default(self, param: PayloadParameter, key: bytes, normalize: Normalizer) -> bool:
         codec = self._codecs[param.name]
         try:
             # Encode and decode the default, so that it compares like a stored argument. For a `float`, 1 becomes 1.0.
             default = codec.decode(codec.encode(param.default))
-            return self._key_codec.canonicalize(default) == key
+            return self._key_codec.canonicalize(normalize((param.name,), default)) == key
         except InvalidValueError:
             return False
 
