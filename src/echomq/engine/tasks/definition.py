@@ -30,10 +30,10 @@ from echomq._utils.validation import (
     to_plain_number,
 )
 from echomq.engine.tasks.arguments import ArgumentCodec, Arguments
-from echomq.engine.tasks.batch import BATCH_OPTIONS, BatchPolicy
+from echomq.engine.tasks.batch import BATCH_OPTIONS, ITEM_PARAMETER, BatchPolicy
 from echomq.engine.tasks.options.job_tags import check_tag_templates, template_parameters
-from echomq.engine.tasks.options.limit import Limit, cost_parameters, key_parameters, limiter_name
-from echomq.engine.tasks.options.naming import check_aliases, check_task_name, default_task_name
+from echomq.engine.tasks.options.limit import Limit, cost_parameters, key_parameters, limiter_name, normalize_id
+from echomq.engine.tasks.options.naming import check_aliases, check_stored_name, check_task_name, default_task_name
 from echomq.engine.tasks.options.on_commit import OnCommit, check_on_commit
 from echomq.engine.tasks.options.unique import Unique, check_unique
 from echomq.engine.tasks.retry import BackoffOption, RetryPolicy, RetryStrategy
@@ -191,7 +191,30 @@ class TaskDefinition:
         """Return the name of a call's limiter, or raise a `ValidationError` if the arguments lack the limit's key."""
         assert self.limit is not None
         check_parameter_names("key", (path[0] for path in self.limit.paths), self.name, codec.names)
-        return limiter_name(self.limit, self.name, lane, codec.select(arguments, self.limit.paths))
+        return limiter_name(self.limit, self.name, lane, codec.select(arguments, self.limit.paths, self.normalize_key))
+
+    def normalize_key(self, path: tuple[str, ...], value: Any) -> object:
+        """Return what stands for the value at a path of the arguments in the key of `limit` or `unique`."""
+        if (param := self.find_unannotated(path)) is None:
+            return value
+        if len(path) == 1 and param.kind is param.VAR_POSITIONAL:
+            return [*map(normalize_id, value)]
+        if len(path) == 1 and param.kind is param.VAR_KEYWORD:
+            return {name: normalize_id(item) for name, item in value.items()}
+        return normalize_id(value)
+
+    def find_unannotated(self, path: Sequence[str]) -> inspect.Parameter | None:
+        """Return the parameter that a path of the arguments starts with, if that parameter has no annotation."""
+        names = path if self.wrapped is None else path[1:]
+        return self._unannotated.get(names[0]) if names else None
+
+    @cached_property
+    def _unannotated(self) -> Mapping[str, inspect.Parameter]:
+        parameters = dict(get_signature(self.wrapped or self.function).parameters)
+        if self.batch is not None:  # The list of items stands for the value of each job.
+            others = {*self.schema.signature.supplied, *(param.name for param in self.schema.signature.injected)}
+            parameters = {ITEM_PARAMETER: next(param for name, param in parameters.items() if name not in others)}
+        return {name: param for name, param in parameters.items() if param.annotation is param.empty}
 
     def cost(self, codec: ArgumentCodec, arguments: Arguments) -> int:
         """Return the cost of a call under the task's limit, or raise a `ValidationError` if it could never start."""
@@ -346,6 +369,8 @@ def define_task(
         tags=tags,
         limit=limit,
     )
+    for option in filter(None, (limit, definition.unique)):
+        check_stored_name(name, definition.aliases, type(option).__name__, option.name)
     # Report a misspelled parameter name at import time. This check also accepts injected parameters, because the
     # annotations may not be resolvable yet. `build_job` does the exact check for each job.
     if batch is None and (limit or definition.unique):
