@@ -41,6 +41,7 @@ from echomq.engine.tasks.handle import unguarded
 from echomq.engine.tasks.middleware import EnqueueRequest
 from echomq.engine.tasks.options.limit import Limit
 from echomq.engine.tasks.options.naming import check_aliases
+from echomq.engine.tasks.options.unique import Unique
 from echomq.engine.tasks.states import JobState
 from echomq.errors import InvalidTaskError, ValidationError
 from echomq.protocol.ids import JobId
@@ -253,11 +254,12 @@ def _add_task(declared: "base.Task[..., Any]", backend: BaseTaskBackend, *, is_m
     path = declared.module_path
     own = dict(declared.own_options) if isinstance(declared, _TaskWithOptions) else {}
     try:
-        if isinstance(limit := own.get("limit"), Limit):
+        former = check_aliases(path, own.get("aliases", ()))
+        if isinstance(limit := own.get("limit"), Limit) and not former:
             own["limit"] = replace(limit, name=limit.name or path)  # Choosing a backend must not evade the limit.
         defaults = parse_texts(backend.options, TaskOptions.__annotations__)
         options = MergedOptions(declared.func, own, defaults, takes_context=declared.takes_context)
-        names = [path, *check_aliases(path, own.get("aliases", ()))]
+        names = [path, *former]
         if not is_main:
             names = [_name_on(backend, name) for name in names]
         elif len(_own_backends()) > 1:
@@ -268,6 +270,14 @@ def _add_task(declared: "base.Task[..., Any]", backend: BaseTaskBackend, *, is_m
         # If this backend lacks the task's queue, any of its queues will do, since `using()` must then name a queue.
         queue = declared.queue_name if keeps_queue else min(backend.queues)
         identity: dict[str, Any] = {"name": names[0], "aliases": names[1:], "queue": queue}
+        if not former:  # Any aliases are those of the backends, which need no `name` from the user.
+            identity |= {
+                option: replace(value, name=value.name or names[0])
+                for option, value in options.for_task.items()
+                if isinstance(value, Limit | Unique)
+            }
+        if not is_main and (unique := options.for_task.get("unique")) and unique.name:
+            identity["unique"] = replace(unique, name=_name_on(backend, unique.name))
         task = get_app().task(**options.for_task | identity)(_wrap(declared))
     except InvalidTaskError:
         raise

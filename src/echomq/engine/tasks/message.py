@@ -12,6 +12,7 @@ has one, chooses its shard.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final, TypedDict
 from uuid import UUID
@@ -25,6 +26,7 @@ from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, check_parameter
 from echomq.engine.tasks.definition import TaskDefinition, TaskOptions, timeouts_ms
 from echomq.engine.tasks.options.job_tags import render_tags, template_parameters
 from echomq.engine.tasks.options.limit import Limit, hash_limiter, key_parameters
+from echomq.engine.tasks.options.naming import check_stored_name
 from echomq.engine.tasks.options.on_commit import OnCommit, check_on_commit
 from echomq.engine.tasks.options.unique import Unique, build_unique_key, check_unique, check_unique_key
 from echomq.errors import InvalidArgumentsError, InvalidOptionError
@@ -137,11 +139,12 @@ class Message[R](msgspec.Struct, frozen=True, gc=False):
         options, definition = self.options, self.definition
         if (unique := options.unique) is None:
             return None
+        check_stored_name(definition.name, definition.aliases, "Unique", unique.name)
         if options.unique_key is not None:
             return build_unique_key(unique, definition.name, options.lane, options.unique_key, definition.get_keyring())
         codec = definition.schema.codec
         check_parameter_names("by", unique.by or (), definition.name, codec.names)
-        identity = codec.canonicalize(self.arguments, unique.by)
+        identity = codec.canonicalize(self.arguments, unique.by, definition.normalize_key)
         return build_unique_key(unique, definition.name, options.lane, identity, definition.get_keyring())
 
     def payload(
@@ -320,6 +323,8 @@ def _resolve_unique(base: ResolvedOptions, options: Mapping[str, Any]) -> dict[s
         if options.get("unique") is False:
             raise InvalidOptionError("unique_key", key, "omitted when `unique` is False")
         unique = Unique()
+    if unique is not None and unique.name is None and base.unique is not None and base.unique.name is not None:
+        unique = replace(unique, name=base.unique.name)
     return {"unique": unique, "unique_key": key}
 
 

@@ -18,7 +18,7 @@ import msgspec
 from echomq._redaction import REDACTED, Redactor
 from echomq._utils.paths import get_path
 from echomq.engine.tasks.definition import TaskDefinition
-from echomq.engine.tasks.options.limit import Limit, hash_limiter, limiter_name
+from echomq.engine.tasks.options.limit import Limit, hash_limiter, limiter_name, normalize_id
 from echomq.errors import DecodeError, InvalidOptionError
 from echomq.protocol.declarations.calls import digest
 from echomq.protocol.declarations.records import Declared
@@ -32,6 +32,7 @@ from echomq.serialization.tags import TypeRegistry
 from echomq.serialization.values import ValueCodec, decode_stored_arguments
 
 _ANY: Final = "any"
+_UNANNOTATED: Final = "unannotated"
 _JSON_TYPES: Final = ("bool", "dict", "float", "int", "list", "nonetype", "str")
 _PARSERS: Final[Mapping[str, Callable[[str], object]]] = {"int": int, "uuid": UUID, "str": str}
 _SAMPLE_DIGEST: Final = "0" * 24
@@ -81,6 +82,7 @@ class KeySchema(msgspec.Struct, frozen=True, kw_only=True):
         name: The name of the limit.
         parts: For each path in `Limit.key`, the names of the types that its value can have, in lower case.
             If the annotation is not enforced, "any" is among them, and the others only settle ambiguous text.
+            With "unannotated", the value goes through `normalize_id`.
         sample_hash: What the task's encryption keys make of a fixed digest, to detect a client with other keys.
     """
 
@@ -164,11 +166,12 @@ def declare_key_schema(task: str, schema: KeySchema | None = None) -> Declared:
 def _find_types(definition: TaskDefinition, path: Sequence[str]) -> set[str]:
     """Return the names of the types that one part of a task's key can have."""
     schema, codec = definition.schema, ValueCodec(Any, "json", definition.schema.types)
+    marks = {_UNANNOTATED} if definition.find_unannotated(path) else set()
     if definition.wrapped is not None:  # Django passes plain JSON, whatever the annotation says.
         names = {"int", "str"} & {*_name_types(definition.wrapped, path[1:], codec)}
-        return {*names, _ANY} if names else {*_JSON_TYPES}
+        return {*names, _ANY} if names else {*_JSON_TYPES, *marks}
     hints = {param.name: param.hint for param in schema.signature.parameters}
-    names = {*_name_types(hints.get(path[0], Any), path[1:], codec)}
+    names = {*_name_types(hints.get(path[0], Any), path[1:], codec), *marks}
     return {*names, _ANY} if schema.is_lenient else names
 
 
@@ -210,9 +213,10 @@ def _name_type(cls: type) -> str:
 
 def _parse_part(path: str, types: Sequence[str], value: object) -> object:
     """Convert text to the type of an argument, and check the type of any other value."""
+    normalize: Callable[[object], object] = normalize_id if _UNANNOTATED in types else lambda value: value
     if type(value) is not str:
         if _ANY in types or _name_type(type(value)) in types:
-            return value
+            return normalize(value)
         raise InvalidOptionError("key", value, f"of the type of `{path}` ({' or '.join(types)})")
     parsers = {name: parse for name, parse in _PARSERS.items() if name in types or _ANY in types}
     if not parsers:
@@ -226,11 +230,11 @@ def _parse_part(path: str, types: Sequence[str], value: object) -> object:
     readings = {}
     for name, parse in parsers.items():
         with suppress(ValueError):
-            readings[name] = parse(text)
+            readings[name] = normalize(parse(text))
     if not readings:
         raise InvalidOptionError("key", value, f"a valid {' or '.join(parsers)}, like `{path}`")
     readings = {name: reading for name, reading in readings.items() if name in types} or readings
-    if len(readings) > 1:
+    if len({*readings.values()}) > 1:
         choices = " or ".join(f"{name}:{text:.40}" for name in readings)
         raise InvalidOptionError("key", value, f"written as {choices}, because `{path}` can have several types")
     return readings.popitem()[1]

@@ -61,6 +61,7 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
             if not declaration.replaces(self._tasks[old]):
                 raise InvalidTaskError(task.name, _describe_duplicate(name, old, task))
         self._check_shared_limit(task, replaced)
+        self._check_unique_name(task, replaced)
         self._tasks[task] = declaration
         self._by_name.update(dict.fromkeys(task.definition.names, task))
         # Remove the replaced tasks, including any aliases that the new task no longer has.
@@ -154,6 +155,16 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
                 raise InvalidTaskError(task.name, f"{shared}, so the two may only differ in `key` and `cost`")
             if other.definition.queue != task.definition.queue:
                 raise InvalidTaskError(task.name, f"{shared}. Put the two on one queue, or use separate names.")
+
+    def _check_unique_name(self, task: Task[..., Any], replaced: Container[Task[..., Any]]) -> None:
+        """Reject a unique task whose jobs would be dropped as duplicates of another task's jobs."""
+        if (unique := task.definition.unique) is None:
+            return
+        for other in self:
+            theirs = None if other in replaced else other.definition.unique
+            if theirs is not None and (theirs.name or other.name) == (unique.name or task.name):
+                reason = f"its `unique` has the same name as that of {other.name}. Use separate names."
+                raise InvalidTaskError(task.name, reason)
 
     def _check_imported_once(self, task: Task[..., Any]) -> None:
         """Reject a second import of a file, which would duplicate its tasks and schedules under other names."""

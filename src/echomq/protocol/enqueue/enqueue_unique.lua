@@ -51,10 +51,11 @@
 -- The row stores `did` in `unique`, the rule in `unique_rule`, and the number of rejected enqueues in `duplicates`.
 -- `debounce_until` is the latest due time that debouncing can set. A follower has the [wait](jobs.md#waits) `follow`.
 --
--- A task's `did` is the first 32 hexadecimal digits of the SHA-256 of the MessagePack array `[task, lane, key]`. `lane`
--- is nil for a job without a lane. `key` is the option `unique_key` as a string, or else a binary form of the arguments
--- that is specific to Python. With encryption, `did` is hashed as `serialization/encryption.py` describes, and may be
--- two names joined by `+`. The key is then held if either name is held, and a new job acquires both names.
+-- A task's `did` is the first 32 hexadecimal digits of the SHA-256 of the MessagePack array `[task, lane, key]`. `task`
+-- is the `name` of its option `unique`, or else the task's name. `lane` is nil for a job without a lane. `key` is the
+-- option `unique_key` as a string, or else a binary form of the arguments that is specific to Python. With encryption,
+-- `did` is hashed as `serialization/encryption.py` describes, and may be two names joined by `+`. The key is then held
+-- if either name is held, and a new job acquires both names.
 --@use format_delay
 --@use now_ms
 --@use due_time

@@ -9,6 +9,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, cast
+from uuid import UUID
 
 from echomq._utils.parsing import parse_count, parse_rate
 from echomq._utils.paths import parse_path
@@ -24,6 +25,7 @@ MAX_RATE_COUNT: Final = 1_000_000
 MAX_RATE_PERIOD_MS: Final = 31 * DURATION_UNITS_MS["d"]
 _MAX_QUOTAS: Final = 4
 _MAX_QUOTA_COUNT: Final = 10**12
+_INTEGER: Final = "0|-?[1-9][0-9]{0,255}"
 
 
 def _parse_quotas(name: str, value: object) -> list[Quota]:
@@ -154,7 +156,8 @@ class Limit:
             job is retried or deleted, and `"skip"` lets them run. A skipped job that is retried goes ahead of the jobs
             that are still waiting.
         name: Tasks whose limits have the same name share one limit, and must use the same queue. Their options
-            must be the same, except for `key` and `cost`. Defaults to the task's name.
+            must be the same, except for `key` and `cost`. Defaults to the task's name. A task with `aliases` must set
+            it, so that jobs from before and after the rename share the limit.
 
     Raises:
         ValidationError: A value is invalid, or contradicts another one.
@@ -230,6 +233,16 @@ def cost_parameters(limit: Limit) -> frozenset[str]:
 def key_parameters(limit: Limit) -> frozenset[str]:
     """Return the names of the parameters that `key` uses."""
     return frozenset(path[0] for path in limit.paths)
+
+
+def normalize_id(value: object) -> object:
+    """Return one value for all forms of an id that name the same lane: 7 for "7", and a UUID's string for the UUID.
+
+    Without an annotation, nothing keeps one caller from passing a primary key, and another the same id from a URL.
+    """
+    if type(value) is str and re.fullmatch(_INTEGER, value):
+        return int(value)
+    return str(value) if isinstance(value, UUID) else value
 
 
 def limiter_name(limit: Limit, task: str, lane: str | None, key: bytes) -> str:

@@ -8,7 +8,7 @@ name.
 import inspect
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,6 +33,20 @@ def check_aliases(name: str, aliases: object) -> tuple[str, ...]:
     if not isinstance(aliases, list | tuple | set | frozenset) or not all(map(_is_valid, aliases)):
         raise InvalidOptionError("aliases", aliases, f"a list of task names, each {_RULE}")
     return tuple(alias for alias in dict.fromkeys(aliases) if alias != name)
+
+
+def check_stored_name(task: str, aliases: Sequence[str], option: str, name: str | None) -> None:
+    """Reject a renamed task's `Limit` or `Unique` that has no `name`, and so is stored under the task's new name.
+
+    Falling back to an alias would only put off the change of name until that alias is removed.
+    """
+    if aliases and name is None:
+        raise InvalidTaskError(
+            task,
+            f"it has `aliases`, so `{option.lower()}` would not hold between jobs from before and after the rename."
+            f' Pass the name that the deployed task has, as in `{option.lower()}={option}(name="{aliases[0]}")`, and'
+            " keep that `name` when you remove the alias.",
+        )
 
 
 def default_task_name(function: Callable[..., Any]) -> str:

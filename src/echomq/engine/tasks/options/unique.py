@@ -14,6 +14,7 @@ import msgspec
 
 from echomq._utils.text import format_duration_ms
 from echomq._utils.validation import Duration, to_ms, to_plain_number
+from echomq.engine.tasks.options.naming import check_task_name
 from echomq.errors import InvalidOptionError
 from echomq.protocol import UniqueKey, UniqueRule
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS
@@ -45,6 +46,8 @@ class Unique:
             Once the job has started, a duplicate is a new job, which waits for the running attempt and replaces any
             retries of the earlier job.
         max_delay: With `debounce`, the longest total delay. Defaults to no limit.
+        name: Stands for the task in the comparison, so that jobs from before and after a rename are duplicates.
+            Defaults to the task's name. A task with `aliases` must set it.
 
     Raises:
         InvalidOptionError: A value is invalid, or contradicts another one.
@@ -55,6 +58,7 @@ class Unique:
     period: Duration | None = None
     debounce: Duration | None = None
     max_delay: Duration | None = None
+    name: str | None = None
 
     period_ms: int | None = field(init=False, repr=False)
     debounce_ms: int | None = field(init=False, repr=False)
@@ -69,6 +73,8 @@ class Unique:
             raise InvalidOptionError("until", self.until, "'started' or 'finished'")
         for name in ("period", "debounce", "max_delay"):
             object.__setattr__(self, f"{name}_ms", _hold_ms(name, getattr(self, name)))
+        if self.name is not None:
+            check_task_name(self.name)
         self._check_debounce()
 
     def _check_debounce(self) -> None:
@@ -89,7 +95,7 @@ class Unique:
 
 def build_unique_key(unique: Unique, task: str, lane: str | None, identity: str | bytes, keyring: Keyring) -> UniqueKey:
     """Return the unique key of a job. `identity` is the option `unique_key`, or the arguments in canonical form."""
-    digest = hashlib.sha256(msgspec.msgpack.encode([task, lane, identity])).hexdigest()[:32]
+    digest = hashlib.sha256(msgspec.msgpack.encode([unique.name or task, lane, identity])).hexdigest()[:32]
     rule = UniqueRule(unique.until or "finished") if unique.debounce_ms is None else UniqueRule.DEBOUNCE
     # With encryption, the server only gets a keyed hash. The plain digest stays in the client, to choose a shard.
     return UniqueKey(keyring.hash(digest), rule, unique.period_ms or 0, unique.max_delay_ms, plain_id=digest)

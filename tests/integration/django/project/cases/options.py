@@ -29,6 +29,9 @@ if standard.ACCEPTS_OPTIONS:
     @task(limit=Limit(concurrency=1, key="order"))
     def pack(*, order): ...
 
+    @task(aliases=["former.book"], unique=Unique(name="former.book"), limit=Limit(concurrency=1, name="former.book"))
+    def reserve(order): ...
+
     @task(interruptible=False)
     def thread_only(): ...
 
@@ -100,6 +103,19 @@ class OptionTests(TestCase):
         result = pack.enqueue(order=order)
         self.jobs.drain()
         assert not pack.get_result(result.id).is_finished
+
+    def test_number_and_its_text_are_one_key_without_an_annotation(self):
+        assert notify.enqueue(7).id == notify.enqueue("7").id
+        app.jobs("default").pause_key(pack.module_path, "7")
+        results = [pack.enqueue(order=order) for order in (7, "7", 8)]
+        self.jobs.drain()
+        assert [pack.get_result(result.id).is_finished for result in results] == [False, False, True]
+
+    def test_renamed_task_needs_the_name_of_its_limit_and_uniqueness(self):
+        assert reserve.enqueue(1).id == reserve.enqueue(1).id != reserve.using(backend="once").enqueue(1).id
+        for options in ({"unique": True}, {"limit": Limit(concurrency=1)}):
+            with self.assertRaisesMessage(InvalidTaskError, 'name="former.plain"'):
+                task(aliases=["former.plain"], **options)(plain)
 
     def test_conflict_with_another_backend_is_raised_when_that_is_chosen(self):
         with self.assertRaisesMessage(InvalidTaskError, "interruptible"):
