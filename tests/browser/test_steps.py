@@ -9,7 +9,7 @@ from echomq import Context, EchoMQ, Worker
 from echomq.errors import JobFailedError
 from tests.browser.checks import HOSTILE_STRINGS, PageMonitor, check_page, save_screenshots
 from tests.browser.deployment import running
-from tests.support.orders import SECRET, waiting_order
+from tests.support.orders import SECRET, owe_refund, waiting_order
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options
 
 
@@ -88,6 +88,31 @@ def test_operator_confirms_the_retry_of_a_job_that_has_cleaned_up(
     page.get_by_role("dialog").get_by_role("button", name="Retry").click()
     expect(page.get_by_role("button", name="Cancel job")).to_be_visible()
     assert job.status().state == "pending"
+
+
+def test_operator_confirms_the_deletion_of_jobs_that_owe_undos(
+    page: Page, app: EchoMQ, dashboard: Callable[..., str]
+) -> None:
+    first = owe_refund(app)
+    jobs = [first, app.registry.get(first.definition.name).enqueue()]
+    with running(Worker(app, first.definition.queue, options=fast_options())):
+        for job in jobs:
+            with pytest.raises(JobFailedError):
+                job.result(WAIT_TIMEOUT_S)
+    address = dashboard(app)
+    page.goto(f"{address}/jobs/{first.job_id}")
+    page.get_by_role("button", name="Delete without undos").click()
+    save_screenshots(page, "job")
+    page.get_by_role("dialog").get_by_role("button", name="Delete").click()
+    expect(page.get_by_role("main")).not_to_contain_text("Delete without undos")
+
+    page.goto(f"{address}/bulk/preview?action=remove&q=state:dead")
+    expect(page.locator("#preview")).to_contain_text("Skipped: 1 with undos to run")
+    save_screenshots(page, "skipped")
+    page.get_by_role("link", name="Preview those too").click()
+    expect(page.locator("#preview")).to_contain_text("will never run")
+    page.get_by_role("button", name="Delete 1 job").click()
+    expect(page.get_by_role("main")).to_contain_text("Deleted 1 job")
 
 
 def test_operator_runs_a_dead_job_again_from_a_step(page: Page, app: EchoMQ, dashboard: Callable[..., str]) -> None:

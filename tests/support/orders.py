@@ -1,13 +1,13 @@
-"""A job that is waiting for a signal, after steps whose names and values contain secrets and markup."""
+"""Durable jobs: one that waits for a signal, with secrets and markup, and one that owes an undo."""
 
 from contextlib import suppress
 from datetime import timedelta
 
-from echomq import Context, EchoMQ, JobHandle, Worker
+from echomq import Context, EchoMQ, Fail, JobHandle, Worker
 from tests.support.subprocesses import wait_until
 from tests.support.workers import fast_options
 
-__all__ = ["SECRET", "waiting_order"]
+__all__ = ["SECRET", "owe_refund", "waiting_order"]
 
 SECRET = "hunter2"
 
@@ -38,3 +38,23 @@ def waiting_order(app: EchoMQ, note: str = "fragile") -> JobHandle[str]:
     with Worker(app, "orders", options=fast_options()):
         wait_until(lambda: bool(job.status().awaited_signals))
     return job
+
+
+def owe_refund(app: EchoMQ, *, is_async: bool = False, lane: str | None = None, sleep_s: int = 0) -> JobHandle[None]:
+    """Enqueue a job that charges, sleeps, fails, and then fails to refund."""
+
+    def refund(_charge: str) -> None:
+        raise Fail("the bank is closed")
+
+    def order(ctx: Context) -> None:
+        ctx.options(undo=refund).step("charge", lambda: "ch_1")
+        if sleep_s:
+            ctx.sleep("wait", sleep_s)
+        raise Fail("out of stock")
+
+    async def aorder(ctx: Context) -> None:
+        await ctx.options(undo=refund).astep("charge", lambda: "ch_1")
+        raise Fail("out of stock")
+
+    task = app.task(aorder) if is_async else app.task(order)
+    return task.options(lane=lane).enqueue()

@@ -149,3 +149,9 @@ def test_partial_row_is_never_modified(case: Case) -> None:
 def test_rejects_invalid_dedup_id(case: Case, dedup_id: str) -> None:
     with pytest.raises(ValidationError):
         remove(case.keys, J1, dedup_id=dedup_id)
+
+
+def test_job_with_outstanding_undos_needs_force(case: Case) -> None:
+    case.given(case.seed().dead(J1).fields(case.keys.job(J1), undo=b"charge"))
+    case.assert_no_change(remove(case.keys, J1), Locked(J1))
+    case.assert_step(remove(case.keys, J1, force=True), Removed(J1), case.seed())

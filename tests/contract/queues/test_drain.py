@@ -62,3 +62,12 @@ def test_base_protocol_form_is_limited_to_1000(case: Case) -> None:
 def test_rejects_limit_out_of_range(case: Case, limit: int) -> None:
     with pytest.raises(ValidationError):
         drain(case.keys, limit=limit)
+
+
+def test_passes_over_jobs_with_outstanding_undos(case: Case) -> None:
+    seed = case.seed().pending(J1).pending(J2).scheduled(J4, due=1)
+    for job_id in (J1, J2, J4):
+        seed.fields(case.keys.job(job_id), undo=b"charge")
+    case.given(seed.copy().pending(J3).scheduled(J5, due=2))
+    case.assert_step(drain(case.keys, schedule=True, limit=2), Drained(2, more=True), seed)
+    case.assert_no_change(drain(case.keys, schedule=True, limit=2), Drained(0, more=False))

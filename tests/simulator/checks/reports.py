@@ -39,7 +39,7 @@ from tests.simulator.history import (
     Usage,
     Wait,
 )
-from tests.simulator.plan import RERUN, SIGNAL_TIMEOUT, TAG, UNRECORDED_STEPS
+from tests.simulator.plan import RERUN, SIGNAL_TIMEOUT, TAG, UNRECORDED_STEPS, Statement
 
 _HOOKS: dict[str, Verdict] = {"success": "completed", "failure": "dead"}
 _CANCELLING = ("cancel", "pump", "deliver")
@@ -396,10 +396,10 @@ def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: L
 
 
 def _is_deleted(facts: Facts, action: Action, job: Job, before: Listed, after: Listed | None) -> bool:
-    name = action.event.do
+    name, stay = action.event.do, job.stay_at(action.end)
+    has_undos = bool(stay and stay.has_undos)
     if name == "bulk.erase":
-        stay = job.stay_at(action.end)
-        return before.state != "active" if after is None else before.state == "active" or bool(stay and stay.has_undos)
+        return before.state != "active" if after is None else before.state == "active" or has_undos
     if name == "jobs.trim_dead" and facts.plan.keeps_failures:
         return after is not None
     if name in REMOVALS:
@@ -409,7 +409,9 @@ def _is_deleted(facts: Facts, action: Action, job: Job, before: Listed, after: L
             for each in facts.settings
         )
         is_refused = before.state == "active" and (has_slot or _is_bound(facts, job, action.end))
-        return after is None or is_refused or bool(name == "jobs.free_memory" and is_needed)
+        if before.state == "active":  # `has_undos` only describes the start of the attempt.
+            has_undos |= _declares_undo(job.origin.call.program)
+        return after is None or is_refused or has_undos or bool(name == "jobs.free_memory" and is_needed)
     if before.state == "dead":
         return after is not None
     # Only a worker can end a job that is running or has steps.
@@ -418,6 +420,10 @@ def _is_deleted(facts: Facts, action: Action, job: Job, before: Listed, after: L
         return before.state != "active" and not (job.source or any(step.end < action.start for step in steps))
     is_asked = any(stay.cancelled_at <= action.end <= stay.end for stay in job.stays)
     return is_asked and bool(before.state == "active" or job.source or any(step.start <= action.end for step in steps))
+
+
+def _declares_undo(program: list[Statement]) -> bool:
+    return any("undo" in each.options or _declares_undo(each.body + each.other) for each in program)
 
 
 def _is_moved(facts: Facts, action: Action, job: Job, before: Listed, after: Listed) -> bool:

@@ -234,11 +234,20 @@ def purge(app: EchoMQ, queue: str, lane: str, *, yes: bool, json: bool) -> None:
         detail = f", of which {blocked:,} blocked," if blocked else ""
         confirm(f"delete {pluralize(len(previewed), 'pending job')}{detail} from lane {lane} of queue {queue}", yes=yes)
     with app.audit_log().action("purge_lane", queue=queue, lane=lane) as action:
-        purged = lanes.purge(lane) if yes and count else purge_previewed(app, wanted, previewed)
+        if yes and count:
+            report_left(count, purged := lanes.purge(lane))
+        else:
+            purged = purge_previewed(app, wanted, previewed)
         # Wait until the writes are durable. An earlier run may have deleted the jobs without getting that confirmation.
         state_of(app).backend.sync.bulk_runner().confirm_queues([queue])
         action.message = f"Deleted {pluralize(purged, 'job')}."
     print_record({"queue": queue, "lane": lane, "purged": purged}, json=json)
+
+
+def report_left(counted: int, purged: int) -> None:
+    """Say if a purge has deleted fewer jobs than were waiting."""
+    if purged < counted:
+        notice(f"skipped {counted - purged:,} no longer waiting, or with undos to run; cancel a job to run its undos")
 
 
 def preview_purge(app: EchoMQ, wanted: JobFilter) -> PreviewedJobs:

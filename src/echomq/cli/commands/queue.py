@@ -348,7 +348,7 @@ def purge(
 ) -> None:
     """Delete all pending and blocked jobs, including those in lanes.
 
-    Active jobs, dead jobs and the settings of lanes are kept.
+    Active jobs, dead jobs, jobs with undos to run and the settings of lanes are kept.
     """
     _reject_with("--lane", lane, {"--not-due": not_due or None})
     with open_app(url, namespace) as app:
@@ -370,6 +370,7 @@ def purge(
         with app.audit_log().action("purge_queue", queue=queue, scheduled=not_due) as action:
             if yes and total:
                 purged = jobs.purge(scheduled=not_due)
+                lane_commands.report_left(total, purged)
             else:
                 purged = lane_commands.purge_previewed(app, wanted, previewed)
             # Wait until the writes are durable. An earlier run may have deleted the jobs without getting that

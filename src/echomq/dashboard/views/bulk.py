@@ -50,7 +50,7 @@ from echomq.protocol.validation import MAX_TIMESTAMP_MS
 
 # Two pages of jobs, because a job stays ticked when newer jobs push it off the page.
 _MAX_SELECTED: Final = 100
-_PREVIEW_PARAMS: Final = ("action", "q", "to", "from_step", "allow_ambiguous")
+_PREVIEW_PARAMS: Final = ("action", "q", "to", "from_step", "allow_ambiguous", "force")
 _SEEN: Final = re.compile(r"(?P<state>[a-z_]+):(?P<finished_at_ms>[0-9]{1,15}):(?P<queue>.+)")
 
 
@@ -88,7 +88,7 @@ async def _preview_page(request: Request) -> Response:
                 yield preview
 
     run, is_move = await request.state.bulk_runs.latest(), bulk.action is BulkAction.MOVE
-    key = ("bulk", bulk.action, str(bulk.jobs), bulk.to, bulk.from_step, bulk.allow_ambiguous, before)
+    key = ("bulk", bulk.action, str(bulk.jobs), bulk.to, bulk.from_step, bulk.allow_ambiguous, bulk.force, before)
     preview, may_act = None, not request.state.read_only
     if not is_move or bulk.to is not None:
         preview = await request.state.scans.latest(key, scan, is_urgent=may_act)
@@ -193,6 +193,7 @@ def _parse_request(request: Request, params: Mapping[str, Any]) -> BulkRequest:
         to=text_param(params, "to") if chosen is BulkAction.MOVE else None,
         reason=CANCEL_REASON if chosen is BulkAction.CANCEL else "",
         reset_attempts=text_param(params, "reset_attempts") is not None,
+        force=chosen is BulkAction.REMOVE and text_param(params, "force") is not None,
         from_step=from_step,
         allow_ambiguous=text_param(params, "allow_ambiguous") is not None,
         redactor=request.state.redact,

@@ -50,6 +50,7 @@ from echomq.protocol.jobs.calls import move_to_front, remove_in_state
 from echomq.protocol.jobs.records import (
     BehindBlocked,
     BehindOrdered,
+    HasUndos,
     MovedToFront,
     Promoted,
     Removed,
@@ -75,6 +76,7 @@ _NO_EFFECT: Final[dict[type, str]] = {
     NotScheduled: "is not delayed or retrying; it may have started already",
     BehindOrdered: "is behind an earlier job with the same ordered key, which has to finish or be cancelled first",
     BehindBlocked: "is behind jobs that already wait for a limit or pause of its task; raise the limit, or resume it",
+    HasUndos: "has undos to run; retry it to run those",
     JournalFull: "cannot store more signals",
     AlreadyDead: "is already dead or cancelled",
     Locked: "is locked, is being moved, or is needed by its copy; cancel it if it is running, or try again later",
@@ -223,7 +225,8 @@ async def _signal_job(request: Request, form: FormData) -> ActionResult:
 async def _delete_job(request: Request, form: FormData) -> ActionResult:
     """Delete a dead job. One that was retried since its page was shown is kept."""
     jobs, job_id = _target(request, form)
-    call = remove_in_state(await router_of(jobs).locate_job(job_id), job_id, StoredState.DEAD)
+    keys = await router_of(jobs).locate_job(job_id)
+    call = remove_in_state(keys, job_id, StoredState.DEAD, force=form.get("force") == "1")
     verdict = await state_of(get_app(request)).backend.aio.runner.run(call)
     if isinstance(verdict, Removed):
         return _changed(request, jobs, f"Deleted job {job_id}.", state="dead")

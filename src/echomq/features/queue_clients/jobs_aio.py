@@ -215,14 +215,19 @@ class AsyncJobs(AsyncEnqueuer):
         )
 
     @audited("delete_job", routine=True)
-    async def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
+    async def remove(
+        self, job_id: JobId | str, *, dedup_id: str | None = None, force: bool = False
+    ) -> Removed | Gone | Locked:
         """Delete a job in any state, with its output, its result and the deduplication key `dedup_id`.
 
         Deleting a running job does not stop it. The verdict is therefore `Locked` if the deletion would let the next
         job start beside it. That applies to a running job with a concurrency limit, a unique key or `overlaps=False`,
         and to a running node of a workflow. Use `cancel` for these jobs.
+
+        Without `force`, a job with outstanding undos, such as a refund, is `Locked` too. To run the undos, cancel the
+        job, or retry it if it is dead.
         """
-        return await self._router.run_for_job(remove, job_id, dedup_id=dedup_id)
+        return await self._router.run_for_job(remove, job_id, dedup_id=dedup_id, force=force)
 
     @audited("cancel_job", routine=True)
     async def cancel(
@@ -509,6 +514,7 @@ class AsyncJobs(AsyncEnqueuer):
         """Delete the pending and blocked jobs, including those in lanes, and return their number.
 
         Works in batches, so a job that is enqueued meanwhile may or may not be deleted. Safe to repeat after an error.
+        Jobs with outstanding undos stay.
 
         Args:
             scheduled: Also delete delayed, retrying and suspended jobs.

@@ -212,14 +212,19 @@ class Jobs(SyncEnqueuer):
         return self._router.run_on_only_shard(reap, limit=limit, max_attempts=max_attempts, max_crashes=max_crashes)
 
     @audited("delete_job", routine=True)
-    def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
+    def remove(
+        self, job_id: JobId | str, *, dedup_id: str | None = None, force: bool = False
+    ) -> Removed | Gone | Locked:
         """Delete a job in any state, with its output, its result and the deduplication key `dedup_id`.
 
         Deleting a running job does not stop it. The verdict is therefore `Locked` if the deletion would let the next
         job start beside it. That applies to a running job with a concurrency limit, a unique key or `overlaps=False`,
         and to a running node of a workflow. Use `cancel` for these jobs.
+
+        Without `force`, a job with outstanding undos, such as a refund, is `Locked` too. To run the undos, cancel the
+        job, or retry it if it is dead.
         """
-        return self._router.run_for_job(remove, job_id, dedup_id=dedup_id)
+        return self._router.run_for_job(remove, job_id, dedup_id=dedup_id, force=force)
 
     @audited("cancel_job", routine=True)
     def cancel(
@@ -506,6 +511,7 @@ class Jobs(SyncEnqueuer):
         """Delete the pending and blocked jobs, including those in lanes, and return their number.
 
         Works in batches, so a job that is enqueued meanwhile may or may not be deleted. Safe to repeat after an error.
+        Jobs with outstanding undos stay.
 
         Args:
             scheduled: Also delete delayed, retrying and suspended jobs.

@@ -25,6 +25,7 @@ from echomq.protocol.jobs.records import (
     Cancelled,
     CancelRequested,
     Compensated,
+    HasUndos,
     Locked,
     MovedToFront,
     NotDead,
@@ -87,17 +88,20 @@ def cancel_in_state(
 REMOVE = Transition(
     name="remove",
     keys=("job", "pending", "active", "schedule", "dead", "dedup"),
-    args=("id", "did", "state"),
-    optional_args=1,
+    args=("id", "did", "state", "force"),
+    optional_args=2,
     idempotent=True,
 )
 
 
-def remove(keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None) -> Call[Removed | Gone | Locked]:
+def remove(
+    keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None, force: bool = False
+) -> Call[Removed | Gone | Locked]:
     """Delete a job in any state, even a corrupt one, along with its log and stored result.
 
     If other jobs must not overlap with a running job, because of a limit or a unique key, the verdict is `Locked`; use
     `cancel` instead. Any other running job is deleted, and its worker gets `Gone` when it acknowledges.
+    Without `force`, a job with outstanding undos is `Locked` too.
 
     `dedup_id` is released if it refers to this job. Safe to retry: the second call returns `Gone`.
     """
@@ -106,17 +110,19 @@ def remove(keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None) -> Ca
     return REMOVE.for_job(
         keys,
         job_id,
-        (job_id, b"" if dedup_id is None else dedup_id.encode()),
-        status_decoder(job_id, {1: Removed, -1: Gone, "EMQLOCK": Locked}),
+        (job_id, b"" if dedup_id is None else dedup_id.encode(), *((b"", b"1") if force else ())),
+        status_decoder(job_id, {1: Removed, -1: Gone, "EMQLOCK": Locked, b"undo": Locked}),
         dedup=dedup_key,
     )
 
 
-def remove_in_state(keys: QueueKeys, job_id: JobId, state: StoredState) -> Call[Removed | Gone | Locked | StateChanged]:
+def remove_in_state(
+    keys: QueueKeys, job_id: JobId, state: StoredState, *, force: bool = False
+) -> Call[Removed | Gone | Locked | StateChanged | HasUndos]:
     """Like `remove`, but only if the job is still in `state`. A corrupt job matches every state. Safe to retry."""
-    verdicts: StatusTable[Removed | Gone | Locked | StateChanged]
-    verdicts = {1: Removed, -1: Gone, "EMQLOCK": Locked, b"changed": StateChanged}
-    args = (job_id, b"", state.encode())
+    verdicts: StatusTable[Removed | Gone | Locked | StateChanged | HasUndos]
+    verdicts = {1: Removed, -1: Gone, "EMQLOCK": Locked, b"changed": StateChanged, b"undo": HasUndos}
+    args = (job_id, b"", state.encode(), *((b"1",) if force else ()))
     return REMOVE.for_job(keys, job_id, args, status_decoder(job_id, verdicts), dedup=keys.base + b"de:")
 
 

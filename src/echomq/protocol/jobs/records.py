@@ -72,7 +72,8 @@ class AlreadyDead(Struct, frozen=True):
 class Locked(Struct, frozen=True):
     """The job is being moved to another queue, or another client implementation has locked it. Try again later.
 
-    `remove` also returns this for a running job that others must not overlap with. Use `cancel` instead.
+    `remove` also returns this for a running job that others must not overlap with, and for a job with outstanding
+    undos. Use `cancel` instead, or retry a dead job to run its undos.
     """
 
     job_id: JobId
@@ -80,6 +81,12 @@ class Locked(Struct, frozen=True):
 
 class StateChanged(Struct, frozen=True):
     """The job is no longer in the expected state and was left unchanged."""
+
+    job_id: JobId
+
+
+class HasUndos(Struct, frozen=True):
+    """The job was not deleted, because it has durable steps that are still to be undone."""
 
     job_id: JobId
 

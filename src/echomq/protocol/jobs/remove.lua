@@ -11,10 +11,12 @@
 --   id        job id
 --   did       deduplication id, or empty
 --   [state]   the state that the job must be in, or empty for any
+--   [force]   `1` to delete a job that has outstanding undos
 -- Reply:
 --   `1`: removed
 --   `-1`: there is no row, stored result or tombstone
 --   `["changed"]`: the job has completed, or its row has another state than `state`
+--   `["undo"]`: the job has outstanding undos, such as a refund, which only a worker can run
 --   `EMQLOCK`: the job is locked by another client, is being moved, holds back other jobs, or has a live copy
 --
 -- An operator or an application calls this to delete a job without a worker's help. A completed job has no row, but may
@@ -39,7 +41,7 @@
 
 local call = redis.call
 local result_key = job_key .. ':result'
-local job = read_fields(job_key, 'group', 'lock', 'state', 'payload', 'moved_to', 'rerun_as')
+local job = read_fields(job_key, 'group', 'lock', 'state', 'payload', 'moved_to', 'rerun_as', 'undo')
 local leased_until = read_key('ZSCORE', active_key, id)
 local owns_dedup
 if did ~= '' then
@@ -62,6 +64,8 @@ elseif find_last_copy(base, job) then
   return redis.error_reply('EMQLOCK ' .. id .. ' passes signals on to its copy')
 elseif has_row and is_locked(job_key, job.lock, leased) then
   return redis.error_reply('EMQLOCK a worker holds ' .. id)
+elseif job.undo and force ~= '1' then
+  return { 'undo' }
 end
 -- The job's lane only changes if the job is running or waits in that lane.
 local waits_in_lane = job.group and try_read('ZSCORE', base .. 'g:' .. job.group .. ':pending', id)

@@ -14,7 +14,8 @@
 -- An operator calls this to empty a lane. A lane that becomes empty leaves the ring.
 --
 -- Active jobs and the lane's settings are not affected. If a deleted job has a flow parent, the parent treats the job
--- as failed.
+-- as failed. Jobs with outstanding undos stay.
+--@use list_drainable
 --@use discard_job
 --@use parse_limit
 --@use load_lane
@@ -23,7 +24,7 @@
 
 local max_count = parse_limit('limit', limit, 1000)
 local lane = load_lane(base_key, group)
-local ids = redis.call('ZRANGE', lane_key, 0, max_count - 1)
+local ids = list_drainable(base_key, lane_key, max_count)
 call_in_chunks('ZREM', lane_key, ids)
 lane.depth = lane.depth - #ids
 for i = 1, #ids do

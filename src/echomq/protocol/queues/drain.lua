@@ -11,20 +11,21 @@
 --
 -- An operator calls this to empty a queue. It deletes the ready jobs without a group first, and then the scheduled
 -- jobs. Active jobs, dead jobs and recurring schedules are not affected. Neither are lanes, which `gdrain` empties. If
--- a deleted job has a flow parent, the parent treats the job as failed.
+-- a deleted job has a flow parent, the parent treats the job as failed. Jobs with outstanding undos stay.
+--@use list_drainable
 --@use discard_job
 --@use parse_limit
 --@use call_in_chunks
 --@use read_key
 
 local max_count = parse_limit('limit', limit, 1000)
-local waiting = read_key('ZRANGE', pending_key, 0, max_count - 1)
+local waiting = list_drainable(base_key, pending_key, max_count)
 local scheduled = {}
 if schedule_key then
   read_key('ZCARD', schedule_key) -- type check
 end
 if schedule_key and #waiting < max_count then
-  scheduled = redis.call('ZRANGE', schedule_key, 0, max_count - #waiting - 1)
+  scheduled = list_drainable(base_key, schedule_key, max_count - #waiting)
 end
 call_in_chunks('ZREM', pending_key, waiting)
 if #scheduled > 0 then

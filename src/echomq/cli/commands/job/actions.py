@@ -185,6 +185,7 @@ def cancel(
 def remove(
     jobs: _Selection,
     *,
+    force: Annotated[bool, typer.Option("--force", help="Also delete jobs that still have undos to run.")] = False,
     limit: _LimitOption = None,
     dry_run: _DryRunOption = False,
     yes: YesOption = False,
@@ -199,9 +200,9 @@ def remove(
     """
     with open_app(url, namespace) as app:
         if _is_one_job(jobs) and not dry_run:
-            _remove_one(app, *locate(app, jobs), yes=yes, json=json)
+            _remove_one(app, *locate(app, jobs), force=force, yes=yes, json=json)
         else:
-            _apply(app, BulkAction.REMOVE, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json)
+            _apply(app, BulkAction.REMOVE, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, force=force)
 
 
 @command(group, examples=["echomq job erase lane:acme", "echomq job erase contains:ada@example.com --dry-run"])
@@ -421,7 +422,7 @@ def _cancel_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reason: str, json: bo
     notice(detail)
 
 
-def _remove_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, yes: bool, json: bool) -> None:
+def _remove_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, force: bool, yes: bool, json: bool) -> None:
     job_state = get_state(jobs, job_id)
     if job_state == JobState.ABSENT:
         raise job_not_found(app, jobs.queue, job_id)
@@ -431,9 +432,15 @@ def _remove_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, yes: bool, json: bool
     if not yes and (current := get_state(jobs, job_id)) not in (job_state, JobState.ABSENT):
         raise CommandError(f"job {job_id} was not deleted, because it is now {current}")
     keys = router_of(jobs).locate_job(job_id)
-    verdict = jobs.remove(job_id)
+    verdict = jobs.remove(job_id, force=force)
     if isinstance(verdict, Gone):
         raise job_not_found(app, jobs.queue, job_id)
+    if isinstance(verdict, Locked) and not force and find_job(app, jobs.queue, job_id).status.journal.outstanding:
+        action = "retry" if job_state in (JobState.DEAD, JobState.CANCELLED) else "cancel"
+        raise CommandError(
+            f"job {job_id} has undos to run, such as a refund; run them with `echomq job {action} {job_id}`, or pass"
+            " --force to delete the job without them"
+        )
     if isinstance(verdict, Locked) and get_state(jobs, job_id) == JobState.ACTIVE:
         raise CommandError(f"job {job_id} is running and is locked by its worker; stop it with `echomq job cancel`")
     if isinstance(verdict, Locked):

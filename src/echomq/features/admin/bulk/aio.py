@@ -31,6 +31,7 @@ from echomq.features.admin.bulk.erasure.survey_aio import AsyncSources, AsyncSur
 from echomq.features.admin.bulk.preview import PreviewedJobs, fingerprint_id, fingerprint_job
 from echomq.features.admin.bulk.rerun_aio import AsyncRerun
 from echomq.features.admin.bulk.selection import (
+    HAS_UNDOS,
     LEFT_STATE,
     STOP_REQUESTED,
     BulkAction,
@@ -75,7 +76,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel_in_state, move_to_front, promote_now, remove_in_state, reprocess
-from echomq.protocol.jobs.records import BehindBlocked, BehindOrdered, StateChanged
+from echomq.protocol.jobs.records import BehindBlocked, BehindOrdered, HasUndos, StateChanged
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.monitoring.calls import read_audit
 from echomq.protocol.moves.calls import Movable, begin_move
@@ -92,6 +93,7 @@ _REASONS: Final[dict[type, str]] = {
     BehindOrdered: "behind_ordered",
     BehindBlocked: "behind_blocked",
     Compensated: COMPENSATED,
+    HasUndos: HAS_UNDOS,
     **dict.fromkeys((StateChanged, NotDead, NotScheduled, AlreadyDead), LEFT_STATE),
 }
 
@@ -171,19 +173,22 @@ class AsyncBulk:
         """
         return await self._start(BulkAction.CANCEL, jobs, options, reason=reason)
 
-    async def remove(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
+    async def remove(self, jobs: JobSelection, *, force: bool = False, **options: Unpack[BulkOptions]) -> BulkProgress:
         """Delete jobs with their output. A filter that names no state only selects dead jobs.
 
         Removing a running job does not stop its code. Such a job is therefore skipped if other jobs may have to wait
         for it, as under a concurrency limit. Cancel the job instead.
+
+        Without `force`, a job with outstanding undos, such as a refund, is skipped too. A dry run only recognizes such
+        a job by the error `undo incomplete:`.
         """
-        return await self._start(BulkAction.REMOVE, jobs, options)
+        return await self._start(BulkAction.REMOVE, jobs, options, force=force)
 
     async def move(self, jobs: JobSelection, *, to: str, **options: Unpack[BulkOptions]) -> BulkProgress:
         """Replace waiting and dead jobs with copies in the queue `to`, which have new ids.
 
-        A copy has the job's state, due time, lane, priority, attempts and output. Active jobs are skipped, and so are
-        those with steps, and those that a workflow, a schedule or a key binds to their queue.
+        A copy has the job's state, due time, lane, priority, attempts, output and idempotency keys. Active jobs are
+        skipped, and so are those with steps, and those that a workflow, a schedule or a key binds to their queue.
 
         The pauses and limits of `to` apply to a copy, except for the backlog limit. For a day, a handle of the original
         raises a `ResultNotFoundError` with the new id.
@@ -588,7 +593,7 @@ def _build_call(request: BulkRequest, route: _Route, job_id: JobId, kept: JobRec
     if request.action is BulkAction.CANCEL:
         return cancel_in_state(route.source, job_id, route.state, reason=request.reason)
     if request.action is BulkAction.REMOVE:
-        return remove_in_state(route.source, job_id, route.state)
+        return remove_in_state(route.source, job_id, route.state, force=request.force)
     if route.state is StoredState.DEAD:
         return reprocess(route.source, job_id, reset_attempts=request.reset_attempts, force=request.force)
     return promote_now(route.source, job_id)

@@ -15,7 +15,7 @@ from echomq._redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq._utils.validation import check_number, check_type
 from echomq.engine.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState
-from echomq.errors import CANCELLED, COMPENSATED, EXPIRED, InvalidOptionError, is_expiry
+from echomq.errors import CANCELLED, COMPENSATED, EXPIRED, UNDO_INCOMPLETE, InvalidOptionError, is_expiry
 from echomq.features.admin.bulk.preview import PreviewedJobs
 from echomq.features.admin.search.filters import JobFilter, mask_filter
 from echomq.features.admin.search.results import JobScan, ListedJob
@@ -32,6 +32,9 @@ JobSelection = JobFilter | str | Iterable[JobId | str]
 
 LEFT_STATE: Final = "left_state"
 """Why a job is skipped if its state has changed since it was selected."""
+
+HAS_UNDOS: Final = "has_undos"
+"""Why a job is not removed if it has outstanding undos."""
 
 STOP_REQUESTED: Final = "stop_requested"
 """Given to `after_changes` in place of a reason, for a cancelled job that a worker has yet to stop."""
@@ -116,6 +119,7 @@ _SKIP_REASONS: Final = {
     "steps_not_kept": "with steps or results that the history has not kept",
     "undone": "whose steps have been undone or cleaned up; enqueue a new job to start over",
     "undo_incomplete": "with undos that have yet to succeed; retry to run those",
+    HAS_UNDOS: "with undos to run; cancel (or if dead, retry) to run those, or force the deletion",
     "inner_step": "in which that step is inside another step or a loop; choose the outer one",
     "unfinished_step": "with an earlier step that did not finish; choose that one",
     "bound_step": "with an earlier step that awaits a workflow or is named after the job's id; choose that one",
@@ -344,6 +348,8 @@ class BulkRequest:
             return str(job.record.state)
         if self.action not in (BulkAction.REMOVE, BulkAction.ERASE) and is_tombstone(job.record):
             return "deleted"
+        if self.action is BulkAction.REMOVE and (job.record.error or "").startswith(f"{UNDO_INCOMPLETE}:"):
+            return None if self.force else HAS_UNDOS
         if job.record.queue == self.to:
             return "same_queue"
         if self.action in (BulkAction.MOVE, BulkAction.RERUN) and find_undecrypted(job.record.payload):
