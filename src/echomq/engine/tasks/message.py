@@ -139,7 +139,8 @@ class Message[R](msgspec.Struct, frozen=True, gc=False):
         options, definition = self.options, self.definition
         if (unique := options.unique) is None:
             return None
-        check_stored_name(definition.name, definition.aliases, "Unique", unique.name)
+        if definition.aliases and definition.wrapped is None:  # A Django task also has aliases for its backends.
+            check_stored_name(definition.name, definition.aliases, "Unique", unique.name)
         if options.unique_key is not None:
             return build_unique_key(unique, definition.name, options.lane, options.unique_key, definition.get_keyring())
         codec = definition.schema.codec
