@@ -369,7 +369,7 @@ def define_task(
         tags=tags,
         limit=limit,
     )
-    for option in filter(None, (limit, definition.unique)):
+    for option in [each for each in (limit, definition.unique) if each is not None]:
         check_stored_name(name, definition.aliases, type(option).__name__, option.name)
     # Report a misspelled parameter name at import time. This check also accepts injected parameters, because the
     # annotations may not be resolvable yet. `build_job` does the exact check for each job.
