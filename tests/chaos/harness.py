@@ -257,7 +257,9 @@ class Run:
             _make_workflows_due(primary, b"draft", b"completed", b"failed")
         with Application(self._cleanup_settings).app as app:
             # A dead job keeps its child workflow for a retry. It is in the history by now, where it is judged.
-            app.bulk().remove(JobFilter(queues=list(self._cleanup_settings.workflow_queues), states=["dead"]))
+            app.bulk().remove(
+                JobFilter(queues=list(self._cleanup_settings.workflow_queues), states=["dead"]), force=True
+            )
             for queue in self._cleanup_settings.workflow_queues:
                 for shard in app.workflows(queue).shards():
                     SyncFlowAdvancer(shard._runner, shard.keys).sweep()

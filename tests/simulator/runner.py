@@ -687,7 +687,7 @@ class _Simulation:
         """Wait for over a week, and then let one worker clean up."""
         for job_id, job in (await self._observer.list_jobs()).items():
             if job.error.startswith("undo incomplete"):  # It is kept until an operator has dealt with it.
-                await self._app.ajobs(job.queue).remove(job_id)
+                await self._app.ajobs(job.queue).remove(job_id, force=True)
         connections = state_of(self._app).session.aio
         shards = [shard.keys for queue in self._plan.queues for shard in await self._app.ajobs(queue).shards()]
         for keys in shards:

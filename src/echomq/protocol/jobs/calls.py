@@ -122,7 +122,7 @@ def remove_in_state(
     """Like `remove`, but only if the job is still in `state`. A corrupt job matches every state. Safe to retry."""
     verdicts: StatusTable[Removed | Gone | Locked | StateChanged | HasUndos]
     verdicts = {1: Removed, -1: Gone, "EMQLOCK": Locked, b"changed": StateChanged, b"undo": HasUndos}
-    args = (job_id, b"", state.encode(), *((b"1",) if force else ()))
+    args: tuple[JobId | bytes, ...] = (job_id, b"", state.encode(), *((b"1",) if force else ()))
     return REMOVE.for_job(keys, job_id, args, status_decoder(job_id, verdicts), dedup=keys.base + b"de:")
 
 

@@ -34,7 +34,7 @@ def job_of(task: Task[..., Any], *args: object, **kwargs: object) -> NewJob:
 
 def keys_of(task: Task[..., Any], *args: object, **kwargs: object) -> tuple[str | None, str | None]:
     job = job_of(task, *args, **kwargs)
-    return job.limiter, job.unique and job.unique.dedup_id
+    return job.limiter, None if job.unique is None else job.unique.dedup_id
 
 
 @pytest.mark.parametrize("function", [book, abook])
