@@ -51,8 +51,7 @@ _DEFAULT_HEADER_PAUSE_S: Final = 60
 _MAX_EXPONENT: Final = 64
 _MAX_LISTED_DELAYS: Final = 1_000
 _MISSING_KEY_DELAY_S: Final = 5
-_MAX_GROUP_DEPTH: Final = 10
-_MAX_GROUP_MEMBERS: Final = 1_000
+_MAX_GROUP_MEMBERS: Final = 10_000
 _MAX_TYPES_LISTED: Final = 5
 
 
@@ -172,6 +171,17 @@ class Retry(ControlFlow):
 
     def __str__(self) -> str:
         return self.reason or "retry requested by the task"
+
+
+class _RetryAfterBackoff(Retry):
+    """Waits for the longer of `delay` and the backoff, because one member of an exception group has asked for each."""
+
+
+def retry_delay_ms(retry: Retry, backoff: Backoff, attempt: int, rng: RandomSource) -> int:
+    """Return how long a job or a step waits after this decision."""
+    if retry.delay_ms is None or isinstance(retry, _RetryAfterBackoff):
+        return max(backoff.delay_ms(attempt, rng), retry.delay_ms or 0)
+    return retry.delay_ms
 
 
 class Snooze(ControlFlow):
@@ -378,60 +388,79 @@ def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
 
     The first rule that applies wins:
 
-    1. The task raised `Retry`, `Snooze` or `Fail`. `Fail` also counts as one of several members of an exception group.
+    1. The task raised `Retry`, `Snooze` or `Fail`.
     2. An encryption key is missing: snooze. The payload or the result is invalid, or the lane is deadlocked: fail.
-    3. `never_retry` matches the error, or any member of an exception group: fail.
+    3. `never_retry` matches the error: fail.
     4. `retry_strategy` returns or raises a decision.
-    5. `retry_on` matches neither the error nor all members of an exception group: fail.
+    5. `retry_on` does not match the error: fail.
     6. Retry.
+
+    For an exception group, the rules apply to each member. Any `Fail` wins. Otherwise the job waits for the longest
+    delay, and uses an attempt unless every member snoozes.
 
     `max_attempts` is not checked here; the server enforces it.
 
     Returns:
-        The decision. For a `Retry`, the caller applies the backoff if there is no delay, and appends the reason, if
-        any, to the stored error.
+        The decision. For a `Retry`, the caller waits for `retry_delay_ms`, and appends the reason, if any, to the
+        stored error.
     """
     try:
-        return _apply_rules(policy, error, attempt)
+        groups = [member for member in _walk_group(error) if isinstance(member, BaseExceptionGroup)]
+        return _combine([_apply_rules(policy, leaf, groups, attempt) for leaf in list_leaves(error)])
     except BaseException as failure:  # isinstance() and str() can run arbitrary user code.
         return Retry(reason=f"could not apply the retry policy: {type(failure).__name__}")
 
 
 def find_control_flow(error: BaseException) -> ControlFlow | None:
-    """Return the `Retry`, `Snooze` or `Fail` that `error` is or wraps, if any.
-
-    `asyncio.TaskGroup` wraps exceptions in a group, so a group that holds only one distinct exception is unwrapped.
-    """
-    for _ in range(_MAX_GROUP_DEPTH):
-        if isinstance(error, ControlFlow):
-            return error
-        if not isinstance(error, BaseExceptionGroup) or len(set(map(id, error.exceptions))) != 1:
-            return None
-        error = error.exceptions[0]
-    return None
+    """Return the `Retry`, `Snooze` or `Fail` that `error` is, or that prevails in a group of only such exceptions."""
+    if isinstance(error, ControlFlow):
+        return error
+    leaves = list_leaves(error)
+    decisions = [leaf for leaf in leaves if isinstance(leaf, ControlFlow)]
+    return max(decisions, key=_rank) if len(decisions) == len(leaves) else None
 
 
-def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> RetryDecision:
-    raised = find_control_flow(error)
-    if isinstance(raised, Retry):  # Drop the reason: it is already the message of the error.
-        return Retry(None if raised.delay_ms is None else raised.delay_ms / 1000)
-    if isinstance(raised, Snooze | Fail):
-        return raised
-    if failures := [member for member in _walk_group(error) if isinstance(member, Fail)]:
-        return failures[0]
+def list_leaves(error: BaseException) -> list[BaseException]:
+    """Return the exceptions in a group, such as that of an `asyncio.TaskGroup`, or else the error itself."""
+    return [member for member in _walk_group(error) if not isinstance(member, BaseExceptionGroup)] or [error]
+
+
+def _rank(decision: ControlFlow) -> tuple[bool, bool, int, bool]:
+    delay_ms = (decision.delay_ms or 0) if isinstance(decision, Retry | Snooze) else 0
+    return isinstance(decision, Fail), isinstance(decision, Retry), delay_ms, isinstance(decision, RateLimited)
+
+
+def _combine(decisions: Sequence[RetryDecision]) -> RetryDecision:
+    chosen = max(decisions, key=_rank)
+    if not isinstance(chosen, Retry):
+        return chosen
+    delays = {decision.delay_ms for decision in decisions if not isinstance(decision, Fail)}
+    if len(delays) == 1:
+        return chosen
+    longest_ms = max(delay_ms or 0 for delay_ms in delays)
+    return (_RetryAfterBackoff if None in delays else Retry)(longest_ms / 1000, chosen.reason)
+
+
+def _apply_rules(
+    policy: RetryPolicy, error: BaseException, groups: Sequence[BaseException], attempt: int
+) -> RetryDecision:
+    """Decide about one exception. If it is in a group, `groups` has that group, followed by the nested groups."""
+    if isinstance(error, Retry):  # Drop the reason: it is already the message of the error.
+        return Retry(None if error.delay_ms is None else error.delay_ms / 1000)
+    if isinstance(error, Snooze | Fail):
+        return error
     if isinstance(error, MissingKeyError):
         return AwaitKey(error.key_id)
     if isinstance(error, DecodeError | InvalidResultError):
         return Fail(str(error))
-    if any(map(_is_lane_deadlock, _walk_group(error))):
+    if _is_lane_deadlock(error):
         return LaneDeadlock()
-    excluded = _first_match(error, policy.never_retry)
-    if excluded is not None:
+    if (excluded := _first_match([error, *groups], policy.never_retry)) is not None:
         return Fail(f"not retried: {excluded.__name__} is in never_retry")
     decision, warning = _call_strategy(policy.retry_strategy, error, attempt)
     if decision is not None:
         return decision
-    if policy.retry_on is not None and not _all_match(error, policy.retry_on):
+    if policy.retry_on is not None and _first_match([error, *groups[:1]], policy.retry_on) is None:
         return Fail(f"not retried: retry_on {_describe_types(policy.retry_on)}")
     return Retry(reason=warning)
 
@@ -459,15 +488,8 @@ def _call_strategy(
     return None, f"`retry_strategy` returned {type(result).__name__} and was ignored"
 
 
-def _first_match(error: BaseException, types: tuple[type[BaseException], ...]) -> type[BaseException] | None:
-    if not types:
-        return None
-    return next((cls for member in _walk_group(error) for cls in types if _matches(member, cls)), None)
-
-
-def _all_match(error: BaseException, types: tuple[type[BaseException], ...]) -> bool:
-    leaves = (member for member in _walk_group(error) if not isinstance(member, BaseExceptionGroup))
-    return isinstance(error, types) or all(any(_matches(leaf, cls) for cls in types) for leaf in leaves)
+def _first_match(errors: Sequence[BaseException], types: tuple[type[BaseException], ...]) -> type[BaseException] | None:
+    return next((cls for cls in types for error in errors if _matches(error, cls)), None)
 
 
 def _matches(error: BaseException, cls: type[BaseException]) -> bool:
@@ -484,7 +506,7 @@ def _walk_group(error: BaseException) -> Iterator[BaseException]:
         member = stack.pop()
         yield member
         if isinstance(member, BaseExceptionGroup):
-            stack.extend(member.exceptions)
+            stack.extend(reversed(member.exceptions))
 
 
 def _describe_types(types: tuple[type[BaseException], ...]) -> str:

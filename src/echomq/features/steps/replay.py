@@ -29,6 +29,7 @@ from echomq._utils.text import pluralize
 from echomq.engine.tasks.context import RunningStep
 from echomq.engine.tasks.retry import (
     AwaitKey,
+    ControlFlow,
     DeadLetter,
     Fail,
     RetryPolicy,
@@ -36,6 +37,8 @@ from echomq.engine.tasks.retry import (
     Suspend,
     decide_retry,
     find_control_flow,
+    list_leaves,
+    retry_delay_ms,
 )
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import ActiveBatch, ActiveJob
@@ -377,7 +380,7 @@ class Replay:
         elif event is not None and (step.has_seen_stop or event is not Event.CANCEL):
             # The request to stop has probably caused the exception, so the call does not count as failed.
             raise self.interrupt(asyncio.CancelledError(message))
-        if not isinstance(error, Exception | JobTimeoutError) and find_control_flow(error) is None:
+        if not all(isinstance(leaf, Exception | JobTimeoutError | ControlFlow) for leaf in list_leaves(error)):
             raise error
         calls = step.retries + 1
         decision = decide_retry(policy, error, calls)
@@ -393,7 +396,7 @@ class Replay:
         for name in step.nested:
             del self._claims[name]
         assert policy.backoff is not None
-        delay_ms = policy.backoff.delay_ms(calls, SYSTEM_RANDOM) if decision.delay_ms is None else decision.delay_ms
+        delay_ms = retry_delay_ms(decision, policy.backoff, calls, SYSTEM_RANDOM)
         return NewRecord(step.name, RecordKind.RETRYING, value, delay_ms)
 
     def log_retry(self, name: str) -> None:
@@ -495,7 +498,7 @@ class Replay:
         is therefore dead-lettered, and the step is marked. If later steps began after that failure, they may have
         cleaned up, so a job that is dead-lettered here is recorded as *compensated*.
         """
-        if isinstance(error, InvalidItemsError):
+        if any(isinstance(leaf, InvalidItemsError) for leaf in list_leaves(error)):
             return DeadLetter("a retry would be refused too", error), []
         failed = [] if isinstance(find_control_flow(error), Snooze) else self._find_failed(error, follows_context=True)
         # `failed` also has the steps whose errors the task was handling when it raised. `causes` only has the steps

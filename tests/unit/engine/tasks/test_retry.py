@@ -17,13 +17,21 @@ from echomq.engine.tasks.retry import (
     find_control_flow,
 )
 from echomq.errors import DecodeError, InvalidOptionError, JobTimeoutError
-from echomq.tasks import Fail, Retry, Snooze
+from echomq.tasks import Fail, RateLimited, Retry, Snooze
 
 
 class NetworkError(Exception): ...
 
 
 class DnsError(NetworkError): ...
+
+
+def group(*members: BaseException) -> BaseException:
+    return BaseExceptionGroup("", members)
+
+
+def fail_on_dns(error: BaseException, _attempt: int) -> RetryDecision:
+    return Fail("dns") if isinstance(error, DnsError) else Retry(7)
 
 
 def strategy_raising(error: BaseException) -> RetryStrategy:
@@ -121,6 +129,19 @@ def faulty_strategy(error: BaseException, attempt: int) -> Retry:
         (RetryPolicy(retry_strategy=lambda *_: Retry(0.005)), Fail("no such user"), Fail("no such user")),
         (RetryPolicy(), BaseExceptionGroup("", [Fail("in a group")]), Fail("in a group")),
         (RetryPolicy(), BaseExceptionGroup("", [ValueError(), Fail("one"), Fail("one")]), Fail("one")),
+        # The members of a group
+        (RetryPolicy(), group(Snooze(1), group(Snooze(3), Snooze(2))), Snooze(3)),
+        (RetryPolicy(), group(Snooze(60), RateLimited(60), RateLimited(5)), RateLimited(60)),
+        (RetryPolicy(), group(Retry(1), Snooze(9), Retry(2)), Retry(9)),
+        (RetryPolicy(retry_on=(DnsError,)), group(Snooze(9), Retry(2)), Retry(9)),
+        (
+            RetryPolicy(never_retry=(DnsError,)),
+            group(Snooze(9), DnsError()),
+            Fail("not retried: DnsError is in never_retry"),
+        ),
+        (RetryPolicy(retry_strategy=fail_on_dns), group(NetworkError(), group(DnsError())), Fail("dns")),
+        (RetryPolicy(retry_strategy=fail_on_dns), group(NetworkError(), NetworkError()), Retry(7)),
+        (RetryPolicy(), group(OSError(), DecodeError("a", "cut")), Fail("Cannot decode payload of task a: cut")),
         # Permanent errors
         (
             RetryPolicy(),
@@ -206,7 +227,7 @@ def test_ignores_decision_grouped_with_other_errors() -> None:
 
 def test_ignores_decision_nested_too_deeply() -> None:
     error: BaseException = Snooze(5)
-    for _ in range(2_000):
+    for _ in range(11_000):
         error = BaseExceptionGroup("", [error])
     assert find_control_flow(error) is None
 

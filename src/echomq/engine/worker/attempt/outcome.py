@@ -30,6 +30,7 @@ from echomq.engine.tasks.retry import (
     Suspend,
     decide_retry,
     find_control_flow,
+    retry_delay_ms,
 )
 from echomq.engine.worker.tracebacks import format_error
 from echomq.errors import (
@@ -176,9 +177,7 @@ def action_for_error(
             return BuryAction(_add_reason(text, decision.reason))
         if decision.reason is not None and decision.reason not in text:
             text = f"{text}\n({escape_ciphertexts(truncate(decision.reason, _MAX_REASON_LENGTH))})"
-        delay_ms = decision.delay_ms
-        if delay_ms is None:
-            delay_ms = (policy.backoff or defaults.backoff).delay_ms(attempt, rng)
+        delay_ms = retry_delay_ms(decision, policy.backoff or defaults.backoff, attempt, rng)
     except BaseException as policy_error:  # Without an action, the job would occupy its slot forever.
         text = escape_error(f"{type(error).__name__}: (applying the retry policy raised {type(policy_error).__name__})")
         delay_ms = defaults.backoff.delay_ms(attempt, rng)
