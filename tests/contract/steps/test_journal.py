@@ -216,3 +216,14 @@ def test_suspension_uses_no_attempt_and_is_not_a_retry(case: Case) -> None:
 def test_signal_to_a_job_that_is_being_moved_is_refused(case: Case) -> None:
     case.given(case.seed().fields(case.keys.job(J2), attempts=0, state=b"dead", moved_to=b"x"))
     assert case.body.run(send_signal(case.keys, J2, "go", b"1")) == Locked(J2)
+
+
+@pytest.mark.parametrize(("ahead_ms", "is_used"), [(-HOUR, False), (1_900, True), (HOUR, False)])
+def test_outcome_takes_a_time_that_is_just_ahead_of_the_clock(case: Case, ahead_ms: int, is_used: bool) -> None:
+    start(case)
+    earliest = case.body.run_exact(load_journal(case.keys, J1)).now_ms + ahead_ms
+    saved = case.body.run_exact(
+        save_step(case.keys, J1, ONE, NewRecord("a", RecordKind.RESULT, not_before_ms=earliest))
+    )
+    assert isinstance(saved, Journal)
+    assert (saved.steps[0].saved_at_ms == earliest) is is_used

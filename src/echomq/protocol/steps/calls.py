@@ -70,9 +70,9 @@ SAVE_STEP = Transition(
     keys=("active", "job", "base"),
     args=(
         *("id", "token", "name", "kind", "mode", "value", "data", "duration", "progress", "max_bytes"),
-        *("undo", "after", "place"),
+        *("undo", "after", "place", "not_before"),
     ),
-    optional_args=3,
+    optional_args=4,
     idempotent=True,
 )
 
@@ -92,13 +92,14 @@ def save_step(
     )
     check_step_name(record.subject)
     args = (job_id, check_token(token), record.name.encode(), record.kind.encode(), *due, check_bytes("value", value))
-    options = (
+    options: tuple[bytes | int, ...] = (
         check_number("duration_ms", record.duration_ms),
         int(record.is_progress),
         max(check_number("max_bytes", max_bytes), MIN_STEP_BYTES),
         record.undo.encode(),
         encode_after(record),
         record.place.encode(),
+        *([check_number("not_before_ms", record.not_before_ms)] if record.not_before_ms else []),
     )
     return SAVE_STEP.for_job(keys, job_id, (*args, *options), partial(decode_save_step, job_id, record))
 

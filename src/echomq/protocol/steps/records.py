@@ -145,6 +145,7 @@ class NewRecord(Struct, frozen=True):
         undo: How the same write changes the job's outstanding undos.
         place: See `Record`.
         after: The last outcome that this attempt has stored. If a failover has lost it, this record is rejected.
+        not_before_ms: The earliest time to store as `Record.saved_at_ms`, if the server's clock is just before it.
     """
 
     name: str
@@ -159,6 +160,7 @@ class NewRecord(Struct, frozen=True):
     undo: UndoChange = UndoChange.NONE
     place: str = ""
     after: "Record | None" = None
+    not_before_ms: int = 0
 
     @property
     def subject(self) -> str:

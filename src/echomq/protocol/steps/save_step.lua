@@ -18,6 +18,7 @@
 --   [undo]     a change to the outstanding undos (`begin`, `undoable`, `irreversible`, `failed` or `undone`), or empty
 --   [after]    `<kind> <name>` of the last step whose outcome this attempt has stored, or empty
 --   [place]    the step's place (see `steps/__init__.py`), or empty if the task's own function has called it
+--   [not_before]  the earliest time to record, as Unix time in ms. Ignored if it is over two seconds ahead.
 -- Reply:
 --   `["saved", record]`: the stored record, without its value
 --   `["saved"]`: a checkpoint or a stage was stored
@@ -54,6 +55,12 @@ local step = {
   duration = parse_int('duration', duration, 0),
   max_bytes = parse_int('max_bytes', max_bytes, 0),
 }
+-- Concurrent steps are replayed in the order of their times, so an outcome must not get the time of an earlier one.
+if not_before then
+  --@use now_ms
+  local earliest, now = parse_int('not_before', not_before, 0), now_ms()
+  step.at = earliest <= now + 2000 and math.max(earliest, now) or now
+end
 local write, record
 if kind ~= 'checkpoint' and kind ~= 'stage' then
   local replaced_kind

@@ -86,7 +86,7 @@ READABLE_ARGS = {
     "retry": "crashed cancelled",
     "return_node": "owner node",
     "run_schedule": "tick",
-    "save_step": "kind value duration progress undo place",
+    "save_step": "kind value duration progress undo place not_before",
     "scan_jobs": "source tag backwards after_group",
     "schedule": "value",
     "set_control": "field value",
