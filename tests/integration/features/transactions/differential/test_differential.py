@@ -3,29 +3,19 @@
 `--explore` draws new seeds. `ECHOMQ_TEST_SEEDS=100:400` runs a range of seeds, and `ECHOMQ_TEST_SEEDS=7` only one.
 """
 
-import os
-import random
 import subprocess
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
 
+from tests.support.seeds import choose_seeds
 from tests.support.servers import RealServer
 
 PROGRAM = "tests.integration.features.transactions.differential.compare"
 # The last add rare cases: the order at REPEATABLE READ and the error 1020 on MariaDB, and SQLite's locks at the commit.
 SEEDS = (*range(11), 35, 40, 53, 42, 48, 101, 135)
-
-
-@pytest.fixture
-def seeds(request: pytest.FixtureRequest) -> Sequence[int]:
-    if chosen := os.environ.get("ECHOMQ_TEST_SEEDS"):
-        start, _, stop = chosen.partition(":")
-        return range(int(start), int(stop or int(start) + 1))
-    return random.sample(range(10**9), len(SEEDS)) if request.config.getoption("--explore") else SEEDS
 
 
 @pytest.mark.parametrize("framework", ["django", "sqlalchemy"])
@@ -39,8 +29,9 @@ def seeds(request: pytest.FixtureRequest) -> Sequence[int]:
     indirect=True,
 )
 def test_outbox_changes_no_commit_and_jobs_follow_the_data(
-    framework: str, database: sa.URL, server: RealServer, seeds: Sequence[int]
+    framework: str, database: sa.URL, server: RealServer, request: pytest.FixtureRequest
 ) -> None:
+    seeds = choose_seeds(request, SEEDS)
     command = [sys.executable, "-m", PROGRAM, framework, str(database), server.unix_path, *map(str, seeds)]
 
     result = subprocess.run(command, cwd=Path(__file__).parents[5], capture_output=True, text=True, check=False)
