@@ -68,7 +68,7 @@ def stalling(ctx: Context) -> list[int]:
         time.sleep(3600 if ctx.attempt == 1 else 0)
         yield 3
 
-    return list(ctx.iterate("rows", read()))
+    return [int(row) for row in ctx.iterate("rows", read())]
 
 
 @app.task(name="slow_to_skip")

@@ -614,7 +614,7 @@ def test_copy_stops_before_every_kind_of_new_call(test: MemoryApp, shop: Shop, c
 
     def order(ctx: Context) -> None:
         calls: dict[str, Callable[[], object]] = {
-            "loop": lambda: shop.calls.extend(ctx.iterate("new", ["1"])),
+            "loop": lambda: shop.calls.append(next(ctx.iterate("new", ["1"]))),
             "inner step": lambda: ctx.step("quote", lambda: shop.step(ctx, "new")),
             "sleep": lambda: ctx.sleep("new", 60),
             "signal": lambda: ctx.wait_for_signal("new", timeout=60),
