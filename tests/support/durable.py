@@ -2,7 +2,7 @@
 
 import asyncio
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 import pytest
@@ -25,6 +25,11 @@ def enqueue(jobs: MemoryApp, body: Callable[[Context], Any], **options: Any) -> 
 
     decorator = jobs.app.task(**{"name": "task", "max_attempts": 1, "backoff": 0, **options})
     return (decorator(coroutine) if inspect.iscoroutinefunction(body) else decorator(function)).enqueue()
+
+
+def read_all[T](items: Iterable[T]) -> list[T]:
+    """Return the items of a loop, which refuses `list`."""
+    return list(item for item in items)  # noqa: C400
 
 
 class _SyncCalls:

@@ -27,6 +27,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.text import to_text
 from echomq._utils.validation import Duration, check_number, to_ms, to_unix_ms
 from echomq.engine.tasks.lifespans import LifespanResources
+from echomq.engine.tasks.read_ahead import LoopIterator
 from echomq.engine.tasks.retry import BackoffOption, Fail, RetryPolicy
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
@@ -131,6 +132,7 @@ class Loop(msgspec.Struct, frozen=True):
     items: Any
     key: Callable[[Any], object] | None
     total: int | None
+    chunk_size: int | None
     send_progress: Callable[[bytes], Any]
     is_async: bool
 
@@ -646,7 +648,10 @@ class Context:
     @overload
     async def astep[**P, T](self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     async def astep[**P, T](self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Asynchronous version of `step`. A function that is not async is called on the event loop."""
+        """Asynchronous version of `step`. A function that is not async is called on the event loop.
+
+        Concurrent steps return one at a time, in the order in which they first finished.
+        """
         call = _bind(function, args, kwargs)
         return cast("T", await self._backend.asteps(self._job).step(name, call, self._step_options))
 
@@ -747,10 +752,35 @@ class Context:
         """Asynchronous version of `wait_for`."""
         return cast("T", await self._runner_without_undo(self._backend.asteps).wait_for(name, workflow))
 
-    @shielded_iterator
+    @overload
     def iterate[T](
-        self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None, total: int | None = None
-    ) -> Iterator[T]:
+        self,
+        name: str,
+        items: Iterable[T],
+        *,
+        key: Callable[[T], object] | None = None,
+        total: int | None = None,
+        chunk_size: None = None,
+    ) -> Iterator[T]: ...
+    @overload
+    def iterate[T](
+        self,
+        name: str,
+        items: Iterable[T],
+        *,
+        key: Callable[[T], object] | None = None,
+        total: int | None = None,
+        chunk_size: int,
+    ) -> Iterator[list[T]]: ...
+    def iterate[T](
+        self,
+        name: str,
+        items: Iterable[T],
+        *,
+        key: Callable[[T], object] | None = None,
+        total: int | None = None,
+        chunk_size: int | None = None,
+    ) -> Iterator[T | list[T]]:
         """Yield the items that no attempt has finished yet. An item is finished when the loop asks for the next one.
 
         If the worker is shutting down, the attempt ends between two items, and another worker continues.
@@ -761,6 +791,10 @@ class Context:
         other iterable is a *stream*, and must yield the finished items again, unchanged and in the same order. If the
         worker is killed, a stream also repeats the items that finished within 10 ms after its position was last saved.
 
+        A QuerySet is read 500 rows at a time, so each row has its current values, and is skipped if it no longer
+        matches. Rows that are added after the loop has begun are left out. The exception is a later attempt of a loop
+        over more than 10,000 rows whose primary key is not an `AutoField`, such as a UUID.
+
         Args:
             name: The name of this step. See `step`.
             items: Any iterable except a set, such as a list, a QuerySet, a `csv.reader` or a generator.
@@ -769,15 +803,22 @@ class Context:
                 content, or the primary key of a database model.
             total: The number of items, including the finished ones, with which the loop reports its progress. Defaults
                 to `len(items)`. Without `total`, the rows of a QuerySet are only counted if it has an order of its own.
+            chunk_size: Yield lists of up to this many items. The items of a list finish together.
 
         Raises:
-            InvalidOptionError: `items` is a set, a sliced QuerySet or an ordered QuerySet of over 100,000 rows, or an
-                item cannot be identified. The job is not retried.
-            Fail: The finished items of a stream have changed. The job is dead even if the task catches this.
+            InvalidOptionError: `items` is a set, a sliced QuerySet or a QuerySet of over 100,000 rows that cannot be
+                resumed in its order, or an item cannot be identified. The job is not retried.
+            Fail: The loop is read by something that takes items early, such as `itertools.batched` or `sorted`. Or the
+                finished items of a stream or a `Window` have changed, which ends the job even if it is caught.
         """
-        loop = Loop(name, items, key, _check_total(total), partial(self._backend.update, self._job), is_async=False)
-        return cast("Iterator[T]", self._runner_without_undo(self._backend.steps).iterate(loop))
+        sizes, report = _check_sizes(total, chunk_size), partial(self._backend.update, self._job)
+        return LoopIterator(name, self._iterate(Loop(name, items, key, *sizes, report, is_async=False)))
 
+    @shielded_iterator
+    def _iterate(self, loop: Loop) -> Any:
+        return self._runner_without_undo(self._backend.steps).iterate(loop)
+
+    @overload
     def aiterate[T](
         self,
         name: str,
@@ -785,9 +826,30 @@ class Context:
         *,
         key: Callable[[T], object] | None = None,
         total: int | None = None,
-    ) -> AsyncIterator[T]:
+        chunk_size: None = None,
+    ) -> AsyncIterator[T]: ...
+    @overload
+    def aiterate[T](
+        self,
+        name: str,
+        items: Iterable[T] | AsyncIterable[T],
+        *,
+        key: Callable[[T], object] | None = None,
+        total: int | None = None,
+        chunk_size: int,
+    ) -> AsyncIterator[list[T]]: ...
+    def aiterate[T](
+        self,
+        name: str,
+        items: Iterable[T] | AsyncIterable[T],
+        *,
+        key: Callable[[T], object] | None = None,
+        total: int | None = None,
+        chunk_size: int | None = None,
+    ) -> AsyncIterator[T | list[T]]:
         """Asynchronous version of `iterate`, for `async for`. It also takes an asynchronous iterable."""
-        loop = Loop(name, items, key, _check_total(total), partial(self._backend.aupdate, self._job), is_async=True)
+        sizes, report = _check_sizes(total, chunk_size), partial(self._backend.aupdate, self._job)
+        loop = Loop(name, items, key, *sizes, report, is_async=True)
         return cast("AsyncIterator[T]", self._runner_without_undo(self._backend.asteps).iterate(loop))
 
     def record_retry(self, error: BaseException, delay: Duration = 0) -> None:
@@ -837,8 +899,11 @@ def _bind(function: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> C
     return partial(function, *args, **kwargs)
 
 
-def _check_total(total: int | None) -> int | None:
-    return None if total is None else check_number("total", total)
+def _check_sizes(total: int | None, chunk_size: int | None) -> tuple[int | None, int | None]:
+    return (
+        None if total is None else check_number("total", total),
+        None if chunk_size is None else check_number("chunk_size", chunk_size, minimum=1),
+    )
 
 
 def _check_undo(undo: object) -> None:

@@ -16,10 +16,10 @@ an explicit retry of the dead job (a *revival*) *reopens* the step and calls its
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 from msgspec.structs import replace
 
@@ -35,14 +35,10 @@ from echomq.engine.worker.execution.exits import is_success
 from echomq.engine.worker.job import ActiveJob
 from echomq.errors import DurabilityError, EchoMQError, ServerError, WorkflowFailedError
 from echomq.features.steps.exceptions import FailedCalls
-from echomq.features.steps.iteration import (
-    PagedIteration,
-    StreamIteration,
-    check_iterable,
-    create_iteration,
-    has_finished_items,
-)
+from echomq.features.steps.iteration import PagedIteration, StreamIteration, has_finished_items
+from echomq.features.steps.order import AsyncStepOrder
 from echomq.features.steps.replay import JournalReply, Replay, may_finish_steps
+from echomq.features.steps.sources import check_iterable, plan_iteration
 from echomq.features.steps.undo import StepCall
 from echomq.features.workflows.submission_aio import AsyncChildWorkflows
 from echomq.protocol.ids import JobId
@@ -169,6 +165,29 @@ async def _read_pages(iteration: PagedIteration) -> AsyncIterator[tuple[Any, New
             yield selected
 
 
+async def read_chunks[T](items: AsyncIterator[T], size: int) -> AsyncIterator[list[T]]:
+    """Yield lists of `size` items, and then the rest."""
+    chunk = []
+    async for item in items:
+        chunk.append(item)
+        if len(chunk) == size:
+            yield chunk
+            chunk = []
+    if chunk:
+        yield chunk
+
+
+async def _run_queries[T](plan: Generator[Any, Any, T]) -> T:
+    """Send a generator the rows of each QuerySet that it yields, and return its result."""
+    rows = None
+    while True:
+        try:
+            query = plan.send(rows)
+        except StopIteration as end:
+            return cast("T", end.value)
+        rows = [row async for row in query]
+
+
 class AsyncStepRunner:
     """Makes the durable calls of one attempt. Implements `StepRunner`.
 
@@ -189,6 +208,7 @@ class AsyncStepRunner:
         is_asked_to_stop: Callable[[], bool] = lambda: False,
     ) -> None:
         self._replay = replay
+        self._order = AsyncStepOrder(replay)
         self._request = request
         self._get_workflows = get_workflows
         self._is_stopping = is_stopping
@@ -212,6 +232,7 @@ class AsyncStepRunner:
                 await self._park(Suspension(name, record.due_ms, is_backoff=True))
                 replay.log_retry(name)
                 record = await self._call(call, record)
+            await self._order.wait(record)
             if record.kind is RecordKind.FAILED:
                 raise await self._final_error(record)
             # Decode the stored result even in the attempt that has produced it, so that every attempt gets the same
@@ -280,14 +301,14 @@ class AsyncStepRunner:
     async def sleep(self, name: str, delay_ms: int | None, due_ms: int) -> None:
         """Return once the sleep is over."""
         async with self._enter(name, RecordKind.SLEEP):
-            stored = await self._find(name, RecordKind.SLEEP)
-            if stored is not None and stored.kind is RecordKind.SLEPT:
-                return
-            await self._check_may_start(name)
-            sleep = stored or await self._save(NewRecord(name, RecordKind.SLEEP, b"", delay_ms, due_ms))
-            if sleep.due_ms > self._replay.now_ms:
-                await self._park(Suspension(name, sleep.due_ms))
-            await self._save(NewRecord(name, RecordKind.SLEPT))
+            sleep = await self._find(name, RecordKind.SLEEP)
+            if sleep is None or sleep.kind is RecordKind.SLEEP:
+                await self._check_may_start(name)
+                sleep = sleep or await self._save(NewRecord(name, RecordKind.SLEEP, b"", delay_ms, due_ms))
+                if sleep.due_ms > self._replay.now_ms:
+                    await self._park(Suspension(name, sleep.due_ms))
+                sleep = await self._save(NewRecord(name, RecordKind.SLEPT))
+            await self._order.wait(sleep)
 
     async def wait_for_signal(
         self, name: str, signals: tuple[str, ...], hint: object, delay_ms: int | None, due_ms: int
@@ -302,6 +323,7 @@ class AsyncStepRunner:
                 wait = wait or await self._save(NewRecord(name, RecordKind.WAIT, shape, delay_ms, due_ms))
                 signal = await self._take_signal(wait, signals, codec) or await self._await_signal(wait, signals, codec)
                 wait = await self._save(NewRecord(name, RecordKind.RECEIVED, signal.name.encode() if signal else b""))
+            await self._order.wait(wait)
             signal = replay.signals.get(wait.value.decode(errors="replace"))
             return None if signal is None else Signal(signal.signal_name, replay.decode(name, codec, signal.value))
 
@@ -362,25 +384,25 @@ class AsyncStepRunner:
             unfinished = (
                 self._read_stream(iteration) if isinstance(iteration, StreamIteration) else _read_pages(iteration)
             )
-            async for item, finished in unfinished:
+            async for chunk in read_chunks(unfinished, loop.chunk_size or 1):
                 replay.check_stop()
                 # During a shutdown, hand the rest of the loop to another worker. Each attempt runs at least one item,
                 # so that the job makes progress.
                 if self._is_stopping() and not is_first:
                     raise replay.interrupt(Snooze(0))
                 is_first = False
-                owner = f"{name}\t{iteration.identify(finished)}"
+                owner = f"{name}\t{iteration.identify(chunk[0][1])}"
                 # Chunks from `ctx.emit` now belong to this item, their *owner*. After a `break`, the code below the
                 # `yield` never runs, so the item is unfinished and stays the owner.
                 outer_owner = replay.output.enter(owner, is_step=False)
-                yield item
+                yield [item for item, _ in chunk] if loop.chunk_size else chunk[0][0]
                 replay.output.leave(owner, outer_owner)
                 replay.check_committed(name)
                 unsaved_owners.append(owner)
                 if not iteration.is_save_due(len(unsaved_owners), SYSTEM_CLOCK.monotonic() - saved_at):
-                    replay.unsaved[name] = finished
+                    replay.unsaved[name] = chunk[-1][1]
                     continue
-                await self._save_items(finished, unsaved_owners)
+                await self._save_items(name, {record.name: record for _, record in chunk}.values(), unsaved_owners)
                 saved_at = SYSTEM_CLOCK.monotonic()
                 if iteration.total and saved_at - reported_at >= _PROGRESS_INTERVAL_S:
                     await self._report(loop, iteration.count / iteration.total)
@@ -388,8 +410,7 @@ class AsyncStepRunner:
             # Report first, because a replay skips a loop that has ended.
             if iteration.total is not None:
                 await self._report(loop, 1.0)
-            for record in iteration.finish():
-                await self._save_items(record, unsaved_owners)
+            await self._save_items(name, iteration.finish(), unsaved_owners)
 
     async def _resume(self, loop: Loop) -> PagedIteration | StreamIteration | None:
         """Return a loop's iteration at its stored position, or None if an earlier attempt has finished the loop."""
@@ -401,11 +422,13 @@ class AsyncStepRunner:
             await self._check_may_start(loop.name)
             # Until an item has finished, the task is free to change the kind of its items.
             cursor = stored if stored is not None and has_finished_items(stored, self._replay) else None
-            iteration = create_iteration(loop, cursor, self._replay)
+            iteration = await _run_queries(plan_iteration(loop, cursor, self._replay))
             if cursor is not None:
                 iteration.resume(cursor)
-            elif stored is None or stored.value != iteration.start().value:
+            elif not self._replay.has_stored(iteration.start()):
                 await self._save(iteration.start())
+            if (extent := iteration.extent) is not None and not self._replay.has_stored(extent):
+                await self._save(extent)
             return iteration
 
     async def _read_stream(self, iteration: StreamIteration) -> AsyncIterator[tuple[Any, NewRecord]]:
@@ -428,10 +451,11 @@ class AsyncStepRunner:
         if replay.loops[0] == loop.name and (report := replay.attempt.reports.report_iteration(fraction)) is not None:
             await loop.send_progress(report)
 
-    async def _save_items(self, record: NewRecord, owners: list[str]) -> None:
-        """Store a record that covers the items with these owners, make their output final, and empty the list."""
-        self._replay.unsaved.pop(record.subject, None)
-        await self._save(record)
+    async def _save_items(self, name: str, records: Iterable[NewRecord], owners: list[str]) -> None:
+        """Store the records that cover the items with these owners, make their output final, and empty the list."""
+        self._replay.unsaved.pop(name, None)
+        for record in records:
+            await self._save(record)
         while owners:
             self._replay.output.finish(owners.pop())
 
@@ -474,7 +498,7 @@ class AsyncStepRunner:
         rejections: dict[str, NewRecord] = {}
         signal = replay.take_signal(wait, names, codec, rejections)
         for name, record in rejections.items():
-            if (stored := replay.steps.get(record.name)) is None or stored.value != record.value:
+            if not replay.has_stored(record):
                 _log.warning(
                     "Job %s: rejected the signal %s, whose value has the wrong type", replay.attempt.job_id, name
                 )
@@ -523,12 +547,13 @@ class AsyncStepRunner:
     async def _await_journal(self, name: str) -> None:
         """Load the journal, or wait for the concurrent step that is loading it."""
         replay = self._replay
-        while replay.journal is None:
-            if replay.loader in replay.branches.running:
-                await AsyncWaits.sleep(_MIN_POLL_S)
-            else:
-                replay.loader = name
-                await self._load(name)
+        with self._order.request():
+            while replay.journal is None:
+                if replay.loader in replay.branches.running:
+                    await AsyncWaits.sleep(_MIN_POLL_S)
+                else:
+                    replay.loader = name
+                    await self._load(name)
 
     async def _check_may_start(self, name: str) -> None:
         """Raise unless a step that has not finished may run."""
@@ -585,7 +610,8 @@ class AsyncStepRunner:
                 replay.check_waiting()
 
         if SYSTEM_CLOCK.monotonic() < deadline:
-            await AsyncWaits.ignore_cancellation(wait, partial(may_finish_steps, replay.attempt))
+            with self._order.hold(step):
+                await AsyncWaits.ignore_cancellation(wait, partial(may_finish_steps, replay.attempt))
 
     async def _run_undos_once_reached(self, *, before: float) -> None:
         """If the replay has reached every step with an outstanding undo, run the undos and raise. Otherwise return.
@@ -678,7 +704,10 @@ class AsyncStepRunner:
 
     async def _save(self, record: NewRecord) -> Record:
         record = replace(record, place=self._replay.places.get(record.name, ""))
-        return (await self._send(record.subject, record)).steps[0]
+        if not record.kind.is_outcome:
+            return (await self._send(record.subject, record)).steps[0]
+        with self._order.request():
+            return (await self._send(record.subject, self._order.place_last(record))).steps[0]
 
     async def _send(self, name: str, record: NewRecord | None) -> Journal:
         try:

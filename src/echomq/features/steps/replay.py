@@ -143,6 +143,7 @@ class Replay:
         loader: The step that is loading the journal for the first time.
         interruption: The exception that has ended the attempt. It stands even if the task catches it.
         has_saved_call: Whether any call has had its outcome stored.
+        last_outcome_ms: The latest time at which a step has got its outcome.
         loops: The names of the iterations that are running, oldest first.
         unsaved: By the name of an iteration, the record of its last finished item, if that has yet to be stored.
     """
@@ -169,6 +170,7 @@ class Replay:
         self._replied_at_ms = self._clock_offset_ms = 0
         self.interruption: BaseException | None = None
         self.has_saved_call = False
+        self.last_outcome_ms = 0
         self.loops: list[str] = []
         self.unsaved: dict[str, NewRecord] = {}
         self._has_undo = self._has_concurrent_loop = False
@@ -250,6 +252,8 @@ class Replay:
             self._replied_at_ms, self._clock_offset_ms = reply.now_ms, reply.now_ms - SYSTEM_CLOCK.monotonic_ms()
         for record in reply.steps:
             self.steps[record.name] = record
+            if record.kind.is_outcome:
+                self.last_outcome_ms = max(self.last_outcome_ms, record.saved_at_ms)
             if record.kind is RecordKind.RECEIVED:
                 self._taken.add(record.value.decode(errors="replace"))
         self.signals.update({record.name: record for record in reply.signals})
@@ -320,6 +324,10 @@ class Replay:
         if (record := self.steps.get(name)) is not None and kind is not record.kind.call:
             raise self.fail(name, f"was stored as a {record.kind.call} before. Give the new step another name")
         return record
+
+    def has_stored(self, record: NewRecord) -> bool:
+        """Return whether the journal already has a record with this name and value."""
+        return (stored := self.steps.get(record.name)) is not None and stored.value == record.value
 
     def check_room(self, name: str) -> None:
         """Raise unless a record can be stored."""

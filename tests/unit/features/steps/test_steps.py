@@ -24,7 +24,7 @@ from echomq.protocol import Duplicate, Gone
 from echomq.protocol.steps.calls import load_journal
 from echomq.protocol.steps.records import SignalSent
 from echomq.testing import FakeJob, MemoryApp, memory_app
-from tests.support.durable import DAY, each_join, enqueue
+from tests.support.durable import DAY, each_join, enqueue, read_all
 
 
 @dataclass
@@ -495,8 +495,8 @@ def test_finished_iteration_is_not_repeated(jobs: MemoryApp) -> None:
         (lambda ctx: ctx.step("a\nb", int), InvalidNameError),
         (lambda ctx: ctx.wait_for_signal("two words", timeout=1), InvalidNameError),
         (lambda ctx: ctx.sleep("a", datetime(2030, 1, 1)), InvalidOptionError),  # noqa: DTZ001 - the mistake
-        (lambda ctx: list(ctx.iterate("a", {1, 2})), InvalidOptionError),
-        (lambda ctx: list(ctx.iterate("a", [1], total=-1)), InvalidOptionError),
+        (lambda ctx: read_all(ctx.iterate("a", {1, 2})), InvalidOptionError),
+        (lambda ctx: read_all(ctx.iterate("a", [1], total=-1)), InvalidOptionError),
         (lambda ctx: ctx.options(max_attempts=0), InvalidOptionError),
     ],
 )

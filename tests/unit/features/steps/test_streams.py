@@ -28,7 +28,7 @@ from echomq.engine.tasks.progress import ProgressReports
 from echomq.errors import InvalidOptionError
 from echomq.features.steps.identity import format_content
 from echomq.testing import FakeJob, MemoryApp
-from tests.support.durable import enqueue
+from tests.support.durable import enqueue, read_all
 
 CSV = "name,plan\nann,pro\nbob,free,extra\nbob,free,extra\ncy\n"
 QUERY = "select 1 as n, x'ff' as b union all select 2, null union all select 3, 1.5 union all select 4, 'text'"
@@ -176,7 +176,7 @@ def test_kind_can_change_until_an_item_has_finished(jobs: MemoryApp) -> None:
     def body(ctx: Context) -> list[str]:
         for _ in ctx.iterate("rows", ["a"]) if ctx.attempt == 1 else ():
             raise Snooze(0)
-        return list(ctx.iterate("rows", iter("ab")))
+        return read_all(ctx.iterate("rows", iter("ab")))
 
     job = enqueue(jobs, body)
     jobs.drain()
@@ -221,7 +221,7 @@ def test_error_of_the_source_repeats_no_item(jobs: MemoryApp) -> None:
         if end < 30:
             raise OSError
 
-    enqueue(jobs, lambda ctx: seen.extend(ctx.iterate("rows", read(10 * ctx.attempt))), max_attempts=2)
+    enqueue(jobs, lambda ctx: [seen.append(n) for n in ctx.iterate("rows", read(10 * ctx.attempt))], max_attempts=2)
     jobs.drain(raise_errors=False)
     assert seen == [*range(30)]
 
@@ -265,7 +265,7 @@ def test_refusal_names_the_cure_and_is_not_retried(jobs: MemoryApp, items: Any, 
     assert job.status().state is JobState.DEAD
     assert cure in (job.status().error or "")
     with pytest.raises(InvalidOptionError):
-        list(FakeJob().context.iterate("a", items, key=key))
+        read_all(FakeJob().context.iterate("a", items, key=key))
 
 
 def test_changed_stream_is_fatal_even_if_the_task_catches_the_error(jobs: MemoryApp) -> None:
@@ -281,7 +281,7 @@ def test_changed_stream_is_fatal_even_if_the_task_catches_the_error(jobs: Memory
 
 
 def test_long_list_resumes_as_a_stream(jobs: MemoryApp, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("echomq.features.steps.iteration._MAX_KEYED_ITEMS", 3)
+    monkeypatch.setattr("echomq.features.steps.sources.MAX_KEYED_ITEMS", 3)
     assert resume_with(jobs, list("abcd"), lambda: list("abcde"))[1] == list("abcde")
 
 
@@ -361,8 +361,8 @@ def test_progress_continues_in_the_next_attempt_and_ends_at_one(
 def test_outer_loop_reports_and_each_consecutive_loop_starts_again(jobs: MemoryApp, fractions: list[float]) -> None:
     def body(ctx: Context) -> None:
         for outer in ctx.iterate("outer", "ab"):
-            list(ctx.iterate(f"inner {outer}", "xyz"))
-        list(ctx.iterate("next", "abcd"))
+            read_all(ctx.iterate(f"inner {outer}", "xyz"))
+        read_all(ctx.iterate("next", "abcd"))
 
     enqueue(jobs, body)
     jobs.drain()
@@ -392,9 +392,9 @@ def test_loop_leaves_the_bar_to_a_task_that_reports_its_own_stages(
 ) -> None:
     def body(ctx: Context) -> None:
         ctx.progress(own, "fetching")
-        list(ctx.iterate("files", "ab"))
+        read_all(ctx.iterate("files", "ab"))
         ctx.progress(0.5, "converting")
-        list(ctx.iterate("pages", "abcd"))
+        read_all(ctx.iterate("pages", "abcd"))
 
     job = enqueue(jobs, body)
     jobs.drain()

@@ -106,7 +106,7 @@ class IterationTests(TransactionTestCase):
             assert job.status().fraction == fraction
 
     def test_continues_after_the_last_finished_row(self):
-        self.enterContext(mock.patch("echomq.features.steps.iteration._PAGE_SIZE", 2))
+        self.enterContext(mock.patch("echomq.features.steps.querysets._PAGE_SIZE", 2))
         jobs = self.enterContext(memory_app(app))
         Note.objects.bulk_create(Note(text=text) for text in "abcdefg")
         for task in (read, purge):
@@ -116,7 +116,7 @@ class IterationTests(TransactionTestCase):
             assert "".join(seen) == "acdefg"
 
     def test_continues_in_the_order_of_the_query(self):
-        self.enterContext(mock.patch("echomq.features.steps.iteration._PAGE_SIZE", 2))
+        self.enterContext(mock.patch("echomq.features.steps.querysets._PAGE_SIZE", 2))
         jobs = self.enterContext(memory_app(app))
         for task, kwargs in ((aread_in_order, {}), *((read_in_order, {"as_list": each}) for each in (True, False))):
             Note.objects.all().delete()
@@ -127,7 +127,7 @@ class IterationTests(TransactionTestCase):
             assert "".join(seen) == "gfedcba"
 
     def test_continues_with_values(self):
-        self.enterContext(mock.patch("echomq.features.steps.iteration._PAGE_SIZE", 2))
+        self.enterContext(mock.patch("echomq.features.steps.querysets._PAGE_SIZE", 2))
         jobs = self.enterContext(memory_app(app))
         Note.objects.bulk_create(Note(text=text) for text in "abcdefg")
         seen.clear()
@@ -146,4 +146,4 @@ class IterationTests(TransactionTestCase):
         values = notes.values_list("text", flat=True), Node.objects.values("pk", "parent__children__id")
         for rejected in (notes[:5], notes.union(notes), *values):
             with self.subTest(str(rejected.query)), self.assertRaises(InvalidOptionError):
-                list(FakeJob().context.iterate("notes", rejected))
+                next(FakeJob().context.iterate("notes", rejected))
