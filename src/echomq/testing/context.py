@@ -23,7 +23,9 @@ from echomq.engine.tasks.progress import ProgressReports, decode_progress_data
 from echomq.engine.tasks.retry import Fail, Retry
 from echomq.errors import InvalidOptionError, StepFailedError
 from echomq.features.output.chunks import cut_log_line, decode_chunk_value, encode_chunk_value
-from echomq.features.steps.iteration import check_item, check_iterable
+from echomq.features.steps import aio as async_steps
+from echomq.features.steps import sync as sync_steps
+from echomq.features.steps.sources import check_item, check_iterable
 from echomq.features.workflows.builder import Workflow, build_graph
 from echomq.protocol.ids import JobId
 from echomq.protocol.output.records import LOG
@@ -242,15 +244,21 @@ class _FakeSteps:
     def iterate(self, loop: Loop) -> Iterator[object]:
         check_iterable(loop)
         self.claim(loop.name)
-        for item in loop.items:
-            check_item(item, loop)
-            yield item
+        for chunk in sync_steps.read_chunks(iter(loop.items), loop.chunk_size or 1):
+            yield _check_chunk(chunk, loop)
 
     def claim(self, name: str) -> None:
         """Mark a step name as used in this attempt, and fail the job if it was used before."""
         if check_step_name(name) in self._used:
             raise Fail(f"Step {name!r} is used twice. Give each call its own name.")
         self._used.add(name)
+
+
+def _check_chunk(chunk: list[object], loop: Loop) -> object:
+    """Return what a loop yields for these items, or raise if it could not identify one."""
+    for item in chunk:
+        check_item(item, loop)
+    return chunk if loop.chunk_size else chunk[0]
 
 
 @contextmanager
@@ -282,6 +290,5 @@ class _AsyncSteps:
     async def iterate(self, loop: Loop) -> AsyncIterator[object]:
         check_iterable(loop)
         self._steps.claim(loop.name)
-        async for item in AsyncWaits.iterate(loop.items):
-            check_item(item, loop)
-            yield item
+        async for chunk in async_steps.read_chunks(AsyncWaits.iterate(loop.items), loop.chunk_size or 1):
+            yield _check_chunk(chunk, loop)
