@@ -10,6 +10,10 @@ from echomq.testing import MemoryApp
 from tests.support.durable import Service, enqueue
 
 
+async def answer(seconds: float, name: str) -> str:
+    return await asyncio.sleep(seconds, name)
+
+
 async def race(*coroutines: Any) -> Any:
     """Return the result of the first listed step among those that finish first, and let the others finish."""
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
@@ -21,7 +25,7 @@ async def race(*coroutines: Any) -> Any:
 @pytest.mark.parametrize("is_own_loop", [False, True], ids=["async task", "asyncio.run"])
 def test_race_has_the_same_winner_after_a_sleep(jobs: MemoryApp, is_own_loop: bool) -> None:
     async def choose(ctx: Context) -> Any:
-        return await race(ctx.astep("slow", asyncio.sleep, 0.03, "slow"), ctx.astep("fast", str, "fast"))
+        return await race(ctx.astep("slow", answer, 0.03, "slow"), ctx.astep("fast", str, "fast"))
 
     async def coroutine(ctx: Context) -> list[str]:
         booked = await ctx.astep("book", str, winner := await choose(ctx))
@@ -53,8 +57,8 @@ def test_attempt_that_runs_the_undos_finds_the_same_winner(jobs: MemoryApp) -> N
     service = Service()
 
     async def program(ctx: Context) -> None:
-        slow = ctx.options(undo=service.undo).astep("slow", asyncio.sleep, 0.05, "slow")
-        await service.book(ctx, "book " + await race(ctx.astep("fast", asyncio.sleep, 0.01, "fast"), slow))
+        slow = ctx.options(undo=service.undo).astep("slow", answer, 0.05, "slow")
+        await service.book(ctx, "book " + await race(ctx.astep("fast", answer, 0.01, "fast"), slow))
         raise Fail("no")
 
     enqueue(jobs, program)

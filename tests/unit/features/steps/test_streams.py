@@ -221,7 +221,7 @@ def test_error_of_the_source_repeats_no_item(jobs: MemoryApp) -> None:
         if end < 30:
             raise OSError
 
-    enqueue(jobs, lambda ctx: [seen.append(n) for n in ctx.iterate("rows", read(10 * ctx.attempt))], max_attempts=2)
+    enqueue(jobs, lambda ctx: seen.extend(n for n in ctx.iterate("rows", read(10 * ctx.attempt))), max_attempts=2)
     jobs.drain(raise_errors=False)
     assert seen == [*range(30)]
 

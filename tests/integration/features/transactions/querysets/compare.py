@@ -114,7 +114,7 @@ def generate(rng: random.Random) -> Plan:
 
 
 def describe(row: Any) -> dict[str, Any]:
-    values = row if isinstance(row, dict) else row._asdict() if isinstance(row, tuple) else vars(row)
+    values = row if isinstance(row, dict) else row._asdict() if hasattr(row, "_asdict") else vars(row)
     return {name: value for name, value in values.items() if not name.startswith("_")}
 
 
