@@ -232,7 +232,8 @@ class AsyncStepRunner:
                 await self._park(Suspension(name, record.due_ms, is_backoff=True))
                 replay.log_retry(name)
                 record = await self._call(call, record)
-            await self._order.wait(record)
+            if self._replay.is_concurrent:
+                await self._order.wait(record)
             if record.kind is RecordKind.FAILED:
                 raise await self._final_error(record)
             # Decode the stored result even in the attempt that has produced it, so that every attempt gets the same
@@ -308,7 +309,8 @@ class AsyncStepRunner:
                 if sleep.due_ms > self._replay.now_ms:
                     await self._park(Suspension(name, sleep.due_ms))
                 sleep = await self._save(NewRecord(name, RecordKind.SLEPT))
-            await self._order.wait(sleep)
+            if self._replay.is_concurrent:
+                await self._order.wait(sleep)
 
     async def wait_for_signal(
         self, name: str, signals: tuple[str, ...], hint: object, delay_ms: int | None, due_ms: int
@@ -323,7 +325,8 @@ class AsyncStepRunner:
                 wait = wait or await self._save(NewRecord(name, RecordKind.WAIT, shape, delay_ms, due_ms))
                 signal = await self._take_signal(wait, signals, codec) or await self._await_signal(wait, signals, codec)
                 wait = await self._save(NewRecord(name, RecordKind.RECEIVED, signal.name.encode() if signal else b""))
-            await self._order.wait(wait)
+            if self._replay.is_concurrent:
+                await self._order.wait(wait)
             signal = replay.signals.get(wait.value.decode(errors="replace"))
             return None if signal is None else Signal(signal.signal_name, replay.decode(name, codec, signal.value))
 
@@ -704,7 +707,7 @@ class AsyncStepRunner:
 
     async def _save(self, record: NewRecord) -> Record:
         record = replace(record, place=self._replay.places.get(record.name, ""))
-        if not record.kind.is_outcome:
+        if not (self._replay.is_concurrent and record.kind.is_outcome):
             return (await self._send(record.subject, record)).steps[0]
         with self._order.request():
             return (await self._send(record.subject, self._order.place_last(record))).steps[0]

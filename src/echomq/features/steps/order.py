@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from echomq.engine.session.waits import AsyncWaits
 from echomq.features.steps.replay import Replay, may_finish_steps
-from echomq.protocol.steps.records import IN_BRANCH, NewRecord, Record
+from echomq.protocol.steps.records import NewRecord, Record
 
 _LOOP_ITERATIONS: Final = 20
 """The pause before a step returns. An outcome takes up to three iterations to pass each `gather` or `TaskGroup`."""
@@ -83,32 +83,28 @@ class _Queue:
 
 
 class AsyncStepOrder:
-    """Orders the steps of one attempt. It does nothing for a job whose own function calls all steps."""
+    """Orders the steps of one attempt. A job needs this once it `is_concurrent`."""
 
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
         self._queues = WeakKeyDictionary[asyncio.AbstractEventLoop, _Queue]()
-        self._has_stored_branches: bool | None = None
 
     def request(self) -> AbstractContextManager[None]:
         """Hold back other steps during a request that may bring the outcome of the caller's step."""
-        return nullcontext() if (queue := self._find_queue()) is None else queue.request()
+        return self._find_queue().request()
 
     def hold(self, record: Record) -> AbstractContextManager[object]:
         """Hold back the steps that finished after this outcome."""
-        return nullcontext() if (queue := self._find_queue()) is None else queue.hold(record)
+        return self._find_queue().hold(record)
 
     def place_last(self, outcome: NewRecord) -> NewRecord:
         """Return an outcome that will sort after all known outcomes, even within the same millisecond."""
-        if self._find_queue() is None:
-            return outcome
         # An outcome that replaces a record, such as that of a failed call, keeps that record's lower number.
-        return replace(outcome, not_before_ms=self._replay.last_outcome_ms + (outcome.name in self._replay.steps))
+        return replace(outcome, not_before_ms=self._replay.last_saved_ms + (outcome.name in self._replay.steps))
 
     async def wait(self, record: Record) -> None:
         """Wait until the step with this outcome may return."""
-        if (queue := self._find_queue()) is None:
-            return
+        queue = self._find_queue()
         if self._replay.is_undoing:
             # A branch has to pass its stored steps to reach its undos, even if another branch raises meanwhile.
             may_finish = partial(may_finish_steps, self._replay.attempt)
@@ -116,12 +112,7 @@ class AsyncStepOrder:
         else:
             await queue.wait(record)
 
-    def _find_queue(self) -> _Queue | None:
-        replay = self._replay
-        if self._has_stored_branches is None and replay.journal is not None:
-            self._has_stored_branches = any(step.place == IN_BRANCH for step in replay.journal.steps)
-        if not (self._queues or self._has_stored_branches) and replay.branches.is_main:
-            return None
+    def _find_queue(self) -> _Queue:
         if (queue := self._queues.get(loop := asyncio.get_running_loop())) is None:
             queue = self._queues[loop] = _Queue()
         return queue

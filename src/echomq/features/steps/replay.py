@@ -143,7 +143,8 @@ class Replay:
         loader: The step that is loading the journal for the first time.
         interruption: The exception that has ended the attempt. It stands even if the task catches it.
         has_saved_call: Whether any call has had its outcome stored.
-        last_outcome_ms: The latest time at which a step has got its outcome.
+        is_concurrent: Whether a branch has called a step, in this attempt or an earlier one.
+        last_saved_ms: The latest time among the stored steps.
         loops: The names of the iterations that are running, oldest first.
         unsaved: By the name of an iteration, the record of its last finished item, if that has yet to be stored.
     """
@@ -170,7 +171,8 @@ class Replay:
         self._replied_at_ms = self._clock_offset_ms = 0
         self.interruption: BaseException | None = None
         self.has_saved_call = False
-        self.last_outcome_ms = 0
+        self.is_concurrent = False
+        self.last_saved_ms = 0
         self.loops: list[str] = []
         self.unsaved: dict[str, NewRecord] = {}
         self._has_undo = self._has_concurrent_loop = False
@@ -252,8 +254,8 @@ class Replay:
             self._replied_at_ms, self._clock_offset_ms = reply.now_ms, reply.now_ms - SYSTEM_CLOCK.monotonic_ms()
         for record in reply.steps:
             self.steps[record.name] = record
-            if record.kind.is_outcome:
-                self.last_outcome_ms = max(self.last_outcome_ms, record.saved_at_ms)
+            self.is_concurrent = self.is_concurrent or record.place == IN_BRANCH
+            self.last_saved_ms = max(self.last_saved_ms, record.saved_at_ms)
             if record.kind is RecordKind.RECEIVED:
                 self._taken.add(record.value.decode(errors="replace"))
         self.signals.update({record.name: record for record in reply.signals})
@@ -275,6 +277,8 @@ class Replay:
         if self._claims.setdefault(name, claim := next(self._order)) != claim:
             raise self._refuse(name, "is used twice. Give each call its own name, such as f'charge-{item_id}'")
         self.places[name], self._claimed_at = self._find_place(enclosing), SYSTEM_CLOCK.monotonic()
+        if self.places[name] and not self.branches.is_main:
+            self.is_concurrent = True
         if enclosing is not None:
             enclosing.nested.append(name)
             # A nested step began with its enclosing step, so `_find_later_steps` must not count it separately.

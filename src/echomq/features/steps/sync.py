@@ -232,7 +232,8 @@ class SyncStepRunner:
                 self._park(Suspension(name, record.due_ms, is_backoff=True))
                 replay.log_retry(name)
                 record = self._call(call, record)
-            self._order.wait(record)
+            if self._replay.is_concurrent:
+                self._order.wait(record)
             if record.kind is RecordKind.FAILED:
                 raise self._final_error(record)
             # Decode the stored result even in the attempt that has produced it, so that every attempt gets the same
@@ -308,7 +309,8 @@ class SyncStepRunner:
                 if sleep.due_ms > self._replay.now_ms:
                     self._park(Suspension(name, sleep.due_ms))
                 sleep = self._save(NewRecord(name, RecordKind.SLEPT))
-            self._order.wait(sleep)
+            if self._replay.is_concurrent:
+                self._order.wait(sleep)
 
     def wait_for_signal(
         self, name: str, signals: tuple[str, ...], hint: object, delay_ms: int | None, due_ms: int
@@ -323,7 +325,8 @@ class SyncStepRunner:
                 wait = wait or self._save(NewRecord(name, RecordKind.WAIT, shape, delay_ms, due_ms))
                 signal = self._take_signal(wait, signals, codec) or self._await_signal(wait, signals, codec)
                 wait = self._save(NewRecord(name, RecordKind.RECEIVED, signal.name.encode() if signal else b""))
-            self._order.wait(wait)
+            if self._replay.is_concurrent:
+                self._order.wait(wait)
             signal = replay.signals.get(wait.value.decode(errors="replace"))
             return None if signal is None else Signal(signal.signal_name, replay.decode(name, codec, signal.value))
 
@@ -704,7 +707,7 @@ class SyncStepRunner:
 
     def _save(self, record: NewRecord) -> Record:
         record = replace(record, place=self._replay.places.get(record.name, ""))
-        if not record.kind.is_outcome:
+        if not (self._replay.is_concurrent and record.kind.is_outcome):
             return (self._send(record.subject, record)).steps[0]
         with self._order.request():
             return (self._send(record.subject, self._order.place_last(record))).steps[0]
