@@ -100,6 +100,7 @@ def test_unknown_member_suggests_another_release(hint: Any) -> None:
 
 
 @needs_python_315
+@pytest.mark.sample(one_in=1)
 @all_encodings
 def test_frozendict_keeps_its_class_and_its_contents(encoding: Encoding) -> None:
     frozendict = vars(builtins)["frozendict"]
@@ -118,6 +119,7 @@ def test_frozendict_keeps_its_class_and_its_contents(encoding: Encoding) -> None
 
 
 @needs_python_315
+@pytest.mark.sample(one_in=1)
 def test_sentinel_stands_for_an_omitted_argument() -> None:
     missing = vars(builtins)["sentinel"]("MISSING")
 

@@ -12,7 +12,10 @@ from echomq import InvalidArgumentsError
 from echomq.app import state_of
 from tests.unit.engine.tasks.helpers import round_trip
 
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports need Python 3.15")
+pytestmark = [
+    pytest.mark.skipif(sys.version_info < (3, 15), reason="lazy imports need Python 3.15"),
+    pytest.mark.sample(one_in=1),  # The run on Python 3.15 is not a repeat of these tests.
+]
 
 MODELS = """
 import dataclasses, enum
