@@ -37,7 +37,18 @@ class Step:
             (tree / name).write_text(text.replace(old, new), "utf-8")
 
 
-STEPS: Final[tuple[Step, ...]] = (Step("Give Django workers a URL"),)
+STEPS: Final[tuple[Step, ...]] = (
+    Step("Give Django workers a URL"),
+    Step("Move prefixed Django settings"),
+    Step("Name the limits of renamed tasks"),
+    Step("Annotate the parameters of keys"),
+    Step("Increase `version` before you remove a field"),
+    Step("Loop over `ctx.iterate` itself"),
+    Step("Expect single errors in a `retry_strategy`"),
+    Step("Pass ids instead of passwords if you rerun jobs"),
+    Step("Force the removal of jobs with undos"),
+    Step("Let tests ask for a real server"),
+)
 """The steps since the last release."""
 
 
