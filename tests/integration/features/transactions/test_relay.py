@@ -499,6 +499,7 @@ async def test_limited_task_cannot_be_enqueued_by_name(shop: Shop, open_shop: Op
     task = other.app.task_by_name("ordered")
 
     async with shop.app, other.app, Worker(shop.app):
+        await (await shop.ship.aenqueue(0)).aresult()  # The worker declares its tasks before it claims a job.
         with other.transaction(), pytest.raises(InvalidTaskError):
             await task.aenqueue(order_id=1)
         with pytest.raises(InvalidTaskError):
