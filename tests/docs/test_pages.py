@@ -25,7 +25,7 @@ MANUAL = {
     "tutorial": 550,
     "one-page": 2000,
     "tasks": 2200,
-    "retries": 2200,
+    "retries": 2250,
     "results": 1400,
     "schedules": 1000,
     "lanes": 1400,
@@ -56,7 +56,7 @@ MANUAL = {
 }
 INTERNALS = {
     "protocol/index": 1500,
-    "protocol/jobs": 2500,
+    "protocol/jobs": 2550,
     "protocol/claiming": 2000,
     "protocol/interoperability": 1500,
     "protocol/module": 1000,

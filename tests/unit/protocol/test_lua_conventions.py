@@ -50,6 +50,7 @@ ALLOWED_UNBOUNDED = {
     "hash_bytes": {"full collection"},  # one row or period
     "result_records": {"full collection"},  # one field per task that has recently stored results
     "lanes": {"key scan"},  # one batch per call
+    "read_stored": {"key scan"},  # one batch per call
     "find_unindexed_lanes": {"key scan"},  # one batch per call
     "recount_lanes": {"key scan"},  # a limited number of batches
     "find_rows": {"keyspace scan"},  # one batch per call

@@ -121,6 +121,7 @@ def test_every_envelope_field_is_readable_or_private_on_purpose() -> None:
         "tick",
         "unauthenticated",
         "untyped",
+        "used_fields",
         "withheld",
     }
 
