@@ -225,6 +225,8 @@ class AsyncStepRunner:
             stored = await self._find(name, RecordKind.RESULT)
             record = None if stored is None or replay.is_reopened(stored) else stored
             if record is None or record.kind is RecordKind.RETRYING:
+                if replay.is_concurrent:
+                    await self._order.catch_up()
                 await self._check_may_start(name)
                 if record is None or replay.is_due(record):
                     record = await self._call(call, record)
@@ -232,8 +234,8 @@ class AsyncStepRunner:
                 await self._park(Suspension(name, record.due_ms, is_backoff=True))
                 replay.log_retry(name)
                 record = await self._call(call, record)
-            if self._replay.is_concurrent:
-                await self._order.wait(record)
+            if replay.is_concurrent:
+                await self._order.wait(record, is_replayed=record is stored)
             if record.kind is RecordKind.FAILED:
                 raise await self._final_error(record)
             # Decode the stored result even in the attempt that has produced it, so that every attempt gets the same
@@ -302,7 +304,7 @@ class AsyncStepRunner:
     async def sleep(self, name: str, delay_ms: int | None, due_ms: int) -> None:
         """Return once the sleep is over."""
         async with self._enter(name, RecordKind.SLEEP):
-            sleep = await self._find(name, RecordKind.SLEEP)
+            sleep = stored = await self._find(name, RecordKind.SLEEP)
             if sleep is None or sleep.kind is RecordKind.SLEEP:
                 await self._check_may_start(name)
                 sleep = sleep or await self._save(NewRecord(name, RecordKind.SLEEP, b"", delay_ms, due_ms))
@@ -310,7 +312,7 @@ class AsyncStepRunner:
                     await self._park(Suspension(name, sleep.due_ms))
                 sleep = await self._save(NewRecord(name, RecordKind.SLEPT))
             if self._replay.is_concurrent:
-                await self._order.wait(sleep)
+                await self._order.wait(sleep, is_replayed=sleep is stored)
 
     async def wait_for_signal(
         self, name: str, signals: tuple[str, ...], hint: object, delay_ms: int | None, due_ms: int
@@ -318,7 +320,8 @@ class AsyncStepRunner:
         """Return the signal, or None once the wait has timed out."""
         replay = self._replay
         async with self._enter(name, RecordKind.WAIT):
-            codec, wait = replay.codec(name, hint), await self._find(name, RecordKind.WAIT)
+            codec = replay.codec(name, hint)
+            wait = stored = await self._find(name, RecordKind.WAIT)
             if wait is None or wait.kind is RecordKind.WAIT:
                 await self._check_may_start(name)
                 shape = describe_shape(hint).encode()[:SMALL_VALUE_BYTES]
@@ -326,7 +329,7 @@ class AsyncStepRunner:
                 signal = await self._take_signal(wait, signals, codec) or await self._await_signal(wait, signals, codec)
                 wait = await self._save(NewRecord(name, RecordKind.RECEIVED, signal.name.encode() if signal else b""))
             if self._replay.is_concurrent:
-                await self._order.wait(wait)
+                await self._order.wait(wait, is_replayed=wait is stored)
             signal = replay.signals.get(wait.value.decode(errors="replace"))
             return None if signal is None else Signal(signal.signal_name, replay.decode(name, codec, signal.value))
 
@@ -550,7 +553,7 @@ class AsyncStepRunner:
     async def _await_journal(self, name: str) -> None:
         """Load the journal, or wait for the concurrent step that is loading it."""
         replay = self._replay
-        with self._order.request():
+        with self._order.request(), self._order.replay():
             while replay.journal is None:
                 if replay.loader in replay.branches.running:
                     await AsyncWaits.sleep(_MIN_POLL_S)

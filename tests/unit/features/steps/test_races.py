@@ -42,6 +42,27 @@ def test_race_has_the_same_winner_after_a_sleep(jobs: MemoryApp, is_own_loop: bo
     assert job.result(0) == ["fast", "fast"]
 
 
+@pytest.mark.parametrize("names", [("slow", "fast"), ("fast", "slow")])
+def test_cancelled_loser_is_not_called_again(jobs: MemoryApp, names: tuple[str, str]) -> None:
+    calls = []
+
+    async def ask(name: str) -> str:
+        calls.append(name)
+        return await answer(60 if name == "slow" else 0.01, name)
+
+    async def program(ctx: Context) -> str:
+        tasks = [asyncio.create_task(ctx.astep(name, ask, name)) for name in names]
+        [winner], [loser] = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        loser.cancel()
+        await ctx.asleep("first", 60)
+        await ctx.asleep("second", 60)
+        return winner.result()
+
+    job = enqueue(jobs, program)
+    jobs.run_for(121)
+    assert (job.result(0), sorted(calls)) == ("fast", ["fast", "slow"])
+
+
 def test_replay_does_not_wait_for_a_step_that_a_deploy_has_removed(jobs: MemoryApp) -> None:
     async def program(ctx: Context) -> Any:
         winner = await race(*(ctx.astep(name, str, name) for name in ("ab" if ctx.attempt == 1 else "cb")))
