@@ -32,7 +32,7 @@ MANUAL = {
     "limits": 2200,
     "unique-and-batch": 1400,
     "workflows": 1200,
-    "durable-tasks": 2600,
+    "durable-tasks": 2700,
     "recipes": 1500,
     "hooks": 1500,
     "models": 1600,

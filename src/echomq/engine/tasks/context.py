@@ -792,8 +792,9 @@ class Context:
         worker is killed, a stream also repeats the items that finished within 10 ms after its position was last saved.
 
         A QuerySet is read 500 rows at a time, so each row has its current values, and is skipped if it no longer
-        matches. Rows that are added after the loop has begun are left out. The exception is a later attempt of a loop
-        over more than 10,000 rows whose primary key is not an `AutoField`, such as a UUID.
+        matches. Rows that are added after the loop has begun are left out. The exception is a loop over more than
+        10,000 rows whose primary key is not an `AutoField`, such as a UUID. A loop keeps all primary keys in memory if
+        it has a to-many join or is not in the order of the primary key.
 
         Args:
             name: The name of this step. See `step`.

@@ -16,7 +16,10 @@ from echomq.engine.tasks.retry import Fail
 _MAX_HOLDS: Final[dict[type, int]] = {itertools.batched: 0, itertools.pairwise: 0, zip: 1, itertools.zip_longest: 1}
 """How often each type may hold the loop's iterator. `zip(items, items)` is the older way to make chunks."""
 
-_WRAPPERS: Final = (tuple, enumerate, filter, map, zip, itertools.islice, itertools.filterfalse, itertools.takewhile)
+_WRAPPERS: Final = (
+    *(tuple, enumerate, filter, map, zip, GeneratorType),
+    *(itertools.chain, itertools.islice, itertools.filterfalse, itertools.takewhile),
+)
 _MAX_DEPTH: Final = 8
 
 
@@ -72,13 +75,15 @@ def _find_reader(iterator: object) -> str | None:
 
 
 def _count_holds(reader: object, iterator: object) -> int:
-    """Return how often a reader holds an iterator, directly or through others that pass its items on."""
-    count, held = 0, gc.get_referents(reader)
+    """Return how many of a reader's arguments are an iterator, or pass its items on."""
+    arguments = [each for held in gc.get_referents(reader) for each in (held if type(held) is tuple else [held])]
+    return sum(_holds(argument, iterator) for argument in arguments)
+
+
+def _holds(argument: object, iterator: object) -> bool:
+    held = [argument]
     for _ in range(_MAX_DEPTH):
-        count += sum(each is iterator for each in held)
-        held = gc.get_referents(*filter(_is_wrapper, held))
-    return count
-
-
-def _is_wrapper(held: Any) -> bool:
-    return type(held) in _WRAPPERS or (type(held) is GeneratorType and held.__name__ == "<genexpr>")
+        if any(each is iterator for each in held):
+            return True
+        held = gc.get_referents(*{id(each): each for each in held if type(each) in _WRAPPERS}.values())
+    return False

@@ -1,9 +1,9 @@
 """Makes `Context.iterate` yield the rows of a QuerySet as a `for` loop would, but a page at a time. No I/O.
 
-If the rows come in the order of an auto-incremented primary key, each page follows the last key. For any other
-QuerySet, an attempt first reads all primary keys, and then the rows of 500 keys at a time. The progress is stored as in
-`iteration.py`. A QuerySet in the order of its `Meta.ordering` may have too many keys to store, and then stores the
-values by which the last finished row was sorted.
+If the rows come in the order of their primary key, and that key is auto-incremented or has too many values to load,
+each page follows the last key. For any other QuerySet, an attempt first reads all primary keys, and then the rows of
+500 keys at a time. The progress is stored as in `iteration.py`. A QuerySet in the order of its `Meta.ordering` may have
+too many keys to store, and then stores the values by which the last finished row was sorted.
 
 A `for` loop does not see the rows that are added while it runs. An iteration therefore stores its *extent*, which tells
 later attempts what rows it has begun with: the greatest primary key, or a short hash of each key if keys do not grow.
@@ -45,6 +45,7 @@ from echomq.features.steps.queries import (
     select_keys,
 )
 from echomq.features.steps.replay import Replay
+from echomq.protocol.steps.calls import MIN_STEP_BYTES
 from echomq.protocol.steps.records import NewRecord, Record, RecordKind
 
 _Plan = Generator[Any, Any, PagedIteration]
@@ -52,6 +53,7 @@ _Plan = Generator[Any, Any, PagedIteration]
 
 _PAGE_SIZE: Final = 500
 _MAX_EXTENT_KEYS: Final = 10_000
+_MAX_LOADED_KEYS: Final = 100_000
 _EXTENT_SUFFIX: Final = "\textent"
 
 
@@ -67,7 +69,9 @@ class _Extent:
         self._is_bound = has_growing_keys(loop.items)
         records = [step for step in list(replay.steps.values()) if step.name.endswith(_EXTENT_SUFFIX)]
         own = next((step for step in records if step.value.startswith(self._header)), None)
-        self._name = own.name if own else next((s.name for s in records if not s.value), loop.name + _EXTENT_SUFFIX)
+        # Concurrent loops could take the same record.
+        emptied = (step.name for step in records if not (step.value or replay.is_concurrent))
+        self._name = own.name if own else next(emptied, loop.name + _EXTENT_SUFFIX)
         self._value = own.value.removeprefix(self._header) if own else b""
 
     @property
@@ -171,7 +175,8 @@ class _RowsWithWindow(ByKey):
             raise self._replay.fail(
                 self._name,
                 "cannot resume: finished rows have left the QuerySet, or their `Window` has other values now. Restore"
-                f" those rows, and retry the job. {START_AGAIN}",
+                f" those rows, and retry the job. {START_AGAIN}. A loop that changes such rows has to store their keys"
+                " with `ctx.step`, and iterate over those keys",
             )
 
 
@@ -233,9 +238,14 @@ class _Planner:
         if keeps_key_order or (start != KEYED and is_in_key_order(queryset)):
             return (yield from self._plan_key_order(queryset))
         pks = yield from _read_keys(queryset if start else queryset[: MAX_KEYED_ITEMS + 1])
-        if start or len(pks) <= MAX_KEYED_ITEMS:
+        if start or (len(pks) <= MAX_KEYED_ITEMS and (query.order_by or self._has_room_for(len(pks)))):
             return _RowsByKey(loop, self._extent.limit_rows(pks, pks), self._replay)
         return (yield from self._plan_sort_values(queryset))
+
+    def _has_room_for(self, count: int) -> bool:
+        """Return whether the hashes of keys fit beside the job's results. Larger results imply a raised limit."""
+        stored = sum(len(step.value) for step in list(self._replay.steps.values()))
+        return not stored <= MIN_STEP_BYTES < stored + count * HASH_BYTES
 
     def _plan_key_order(self, queryset: Any) -> _Plan:
         loop, replay = self._loop, self._replay
@@ -243,7 +253,12 @@ class _Planner:
             return _RowsByGrowingKey(loop.name, queryset, loop.total, replay)
         if self._start == NO_POSITION:
             queryset = queryset.filter(pk__gt=self._decode_position(b""))
-        pks = yield from _read_keys(queryset.order_by("pk"))
+        by_key, may_repeat = queryset.order_by("pk"), may_repeat_rows(queryset)
+        pks = yield from _read_keys(by_key if may_repeat else by_key[: _MAX_LOADED_KEYS + 1])
+        if len(pks) > _MAX_LOADED_KEYS and not may_repeat:
+            # The bound leaves out later rows if keys grow with time, as those of UUID version 7 do.
+            greatest = (yield from _read_keys(by_key.reverse()[:1])) or pks
+            return _RowsByGrowingKey(loop.name, queryset.filter(pk__lte=greatest[-1]), loop.total, replay)
         pks = self._extent.limit_rows(pks, pks)
         # A position cannot tell the rows with the same key apart.
         if self._start is None and len(pks) <= MAX_KEYED_ITEMS and _has_duplicates(pks):
@@ -309,5 +324,8 @@ def _hash_pks(pks: Sequence[object]) -> list[bytes]:
 
 
 def _refuse_size() -> InvalidItemsError:
-    expected = f"a QuerySet of at most {MAX_KEYED_ITEMS:,} rows, if it has this order"
+    expected = (
+        f"a QuerySet of at most {MAX_KEYED_ITEMS:,} rows, if it has an `order_by`, or if its `Meta.ordering` is random,"
+        " has an `auto_now` field or meets a to-many join"
+    )
     return InvalidItemsError("items", "QuerySet", expected, hint='Use `order_by("pk")`, or pass `queryset.iterator()`.')

@@ -4,7 +4,7 @@ import contextlib
 import gc
 import io
 from collections.abc import Callable, Iterator
-from itertools import batched, islice, pairwise, zip_longest
+from itertools import batched, chain, islice, pairwise, zip_longest
 from typing import Any
 
 import click
@@ -58,6 +58,9 @@ READERS: dict[str, Callable[[Iterator[int]], Any]] = {
     "batched": lambda items: batched(items, 100, strict=False),
     "batched wrappers": lambda items: batched(enumerate(filter(None, (n + 1 for n in items))), 100, strict=False),
     "after a collection": after_a_collection,
+    "batched chain": lambda items: batched(chain(items), 100, strict=False),
+    "batched generator": lambda items: batched(with_closing(items), 100, strict=False),
+    "batched progress bar": lambda items: batched(track(iter(items), disable=True), 100, strict=False),
     "pairwise": pairwise,
     "zip": lambda items: zip(items, items, strict=False),
     "zip_longest": lambda items: zip_longest(*[items] * 100),
@@ -90,6 +93,7 @@ WRAPPERS: dict[str, Callable[[Iterator[int]], Any]] = {
     "filter": lambda items: filter(None, items),
     "islice": lambda items: islice(items, 9),
     "zip": lambda items: (item for item, _ in zip(items, batched(range(99), 2, strict=False), strict=False)),
+    "zip of an expression": lambda items: (item for item, _ in zip((n for n in items), "abc", strict=False)),
     "rich": lambda items: track(iter(items), disable=True),
     "click": with_click,
     "closing": with_closing,

@@ -70,6 +70,9 @@ class Plan:
     chunk_size: int | None = None
     page_size: int = 500
     max_keys: int = 100_000
+    max_loaded_keys: int = 100_000
+    result_bytes: int = 0
+    """The size of a step's result before the loop."""
     first_meta: tuple[Any, ...] | None = None
     """The model's ordering until the first interruption, if that differs."""
     refusal: str = ""
@@ -89,6 +92,8 @@ EXAMPLES = [
     Plan(meta=("day",)),
     Plan(meta=("day",), size=9, max_keys=4, stops={2, 6}),
     *(Plan(key, changes=["filter"], body="create", stops=stops) for key in ENTRIES for stops in (set(), {1, 2})),
+    *(Plan("uuid", 9, body=body, stops={1, 7}, page_size=2, max_loaded_keys=4) for body in ("read", "delete")),
+    Plan(meta=("day",), size=300, chunk_size=50, stops={2}, result_bytes=2**20 - 1_000),
     Plan(size=1_200, changes=["rank"], chunk_size=400, stops={1}),
     Plan(size=6, changes=["raw rank"], page_size=2),
     Plan(size=6, order_by=("code",), changes=["first"], body="delete", stops={2}, refusal="`Window`"),
@@ -173,16 +178,19 @@ class Comparison:
             stored.update(code=-1)
 
     def function(self, ctx: Context) -> None:
+        ctx.step("load", lambda: "x" * self.plan.result_bytes)
         for chunk in ctx.iterate("rows", self.select(), chunk_size=self.plan.chunk_size):
             self.visit(chunk)
 
     async def coroutine(self, ctx: Context) -> None:
+        await ctx.astep("load", lambda: "x" * self.plan.result_bytes)
         async for chunk in ctx.aiterate("rows", self.select(), chunk_size=self.plan.chunk_size):
             await sync_to_async(self.visit)(chunk)
 
     def check(self, jobs: MemoryApp, name: str) -> None:
         plan, seen, expected, is_ordered = self.plan, self.seen, self.expected, self.select().ordered
-        with mock.patch.multiple(querysets, _PAGE_SIZE=plan.page_size, MAX_KEYED_ITEMS=plan.max_keys):
+        limits = {"MAX_KEYED_ITEMS": plan.max_keys, "_MAX_LOADED_KEYS": plan.max_loaded_keys}
+        with mock.patch.multiple(querysets, _PAGE_SIZE=plan.page_size, **limits):
             job = enqueue(jobs, self.coroutine if plan.is_async else self.function, name=name)
             jobs.drain(raise_errors=False)
         status = job.status()
