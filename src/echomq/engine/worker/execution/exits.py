@@ -13,6 +13,10 @@ from itertools import pairwise
 from types import FrameType
 from typing import Any, Final
 
+from echomq.engine.tasks.retry import Fail
+from echomq.engine.worker.job import CURRENT_JOB
+from echomq.engine.worker.telemetry.log import LOG
+
 _MAX_CHAIN_LENGTH: Final = 100
 
 
@@ -23,7 +27,7 @@ def call_until_exit(function: Callable[..., Any], args: Sequence[object], kwargs
     except SystemExit as error:
         if not is_success(error):
             raise
-    return None
+        _accept_exit(error)
 
 
 async def await_until_exit(function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
@@ -33,7 +37,16 @@ async def await_until_exit(function: Callable[..., Any], args: Sequence[object],
     except SystemExit as error:
         if not is_success(error):
             raise
-    return None
+        _accept_exit(error)
+
+
+def _accept_exit(error: SystemExit) -> None:
+    if (job := CURRENT_JOB.get()) is not None and any(each.is_resumable() for each in job.attachments):
+        raise Fail(
+            "The task has exited with status 0 outside a step, which would skip its remaining steps and items. Call the"
+            " code that exits with `ctx.step`, or pass `standalone_mode=False` to a Click command."
+        ) from error
+    LOG.info("The task has exited with status 0, so the rest of its code does not run")
 
 
 def is_success(error: SystemExit) -> bool:

@@ -124,7 +124,8 @@ def test_dependency_sees_a_success(test: MemoryApp) -> None:
         events.append("committed")
 
     @test.app.task
-    def send(_: None = Depends(transaction)) -> None:
+    def send(ctx: Context, _: None = Depends(transaction)) -> None:
+        ctx.log(f"sending {ctx.idempotency_key('mail')}")
         sys.exit(0)
 
     send.enqueue()
@@ -145,3 +146,19 @@ def test_exit_completes_no_job_that_a_batch_has_not_reached(test: MemoryApp) -> 
     test.run_for(60, raise_errors=False)
 
     assert (sent, {handle.status().state for handle in handles}) == ({0, 1, 2}, {"completed"})
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_exit_that_would_skip_items_is_refused(test: MemoryApp, is_async: bool) -> None:
+    def function(ctx: Context) -> None:
+        for _ in ctx.iterate("users", "abc"):
+            run_command()
+
+    async def coroutine(ctx: Context) -> None:
+        async for _ in ctx.aiterate("users", "abc"):
+            run_command()
+
+    body: Any = coroutine if is_async else function
+    test.app.task(body).enqueue()
+
+    assert test.drain(raise_errors=False).outcomes == {AttemptOutcome.DEAD: 1}
