@@ -110,7 +110,7 @@ def not_under_test_error(task: str | None = None) -> ValidationError:
     return ValidationError(
         f"{subject} the application under test. Override the `echomq_application` fixture to return your"
         " application, or use `memory_app(app)`. Each additional application needs its own `memory_app` or"
-        " `server_app`."
+        " `server_app`, and an autouse fixture that enqueues needs `echomq_app`."
     )
 
 
@@ -263,6 +263,10 @@ def unexpected_hello_error(reply: object) -> HandshakeError:
 
 
 # Calls in the wrong place
+
+
+class DuplicateFollowUpError(UsageError):
+    """A unique job has enqueued its own duplicate with a delay. A retry would repeat its work, and fail again."""
 
 
 class DeadlockError(UsageError):

@@ -23,6 +23,7 @@ from typing import Any, Final, Protocol, cast
 from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import DuplicateFollowUpError
 from echomq.engine.producer.backpressure_aio import enqueue_many_with_wait, enqueue_with_wait
 from echomq.engine.producer.bulk_aio import Destination, keys_of, plan_round_trips, run_round_trips
 from echomq.engine.producer.minter_aio import MAX_COLLISION_RETRIES, AsyncMinter
@@ -41,7 +42,6 @@ from echomq.errors import (
     PartialEnqueueError,
     PayloadTooLargeError,
     QueueFullError,
-    UsageError,
 )
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, StoredState, UniqueRule
 from echomq.protocol.enqueue.calls import enqueue_job
@@ -305,9 +305,9 @@ class AsyncProducer(AsyncJobWriter):
             if (not is_delayed and task.name in self._self_duplicating) or not await self._holds(job, key.dedup_id):
                 continue
             problem = f"Task {task.name} is unique, so the job that it enqueues is a duplicate of the running job"
-            cure = "To run again later, raise `Snooze(seconds)`, or enqueue with `options(unique=False)`."
+            cure = "To run again later, raise `Snooze(seconds)`. If a signal enqueues the job, skip that in this task."
             if is_delayed:
-                raise UsageError(f"{problem}. {cure}")
+                raise DuplicateFollowUpError(f"{problem}. {cure}")
             self._self_duplicating.add(task.name)
             logging.getLogger("echomq.worker").warning("%s, and is dropped. %s", problem, cure)
 

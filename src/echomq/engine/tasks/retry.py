@@ -20,7 +20,7 @@ from msgspec.structs import asdict, force_setattr
 
 from echomq._failures.text import is_deadlock
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
-from echomq._utils.errors import DeadlockError, MissingKeyError
+from echomq._utils.errors import DeadlockError, DuplicateFollowUpError, MissingKeyError
 from echomq._utils.lazy import LazyModule
 from echomq._utils.text import format_duration_ms
 from echomq._utils.validation import Duration, check_number, check_type, to_ms, to_plain_number
@@ -389,7 +389,7 @@ def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
     The first rule that applies wins:
 
     1. The task raised `Retry`, `Snooze` or `Fail`.
-    2. An encryption key is missing: snooze. The payload or the result is invalid, or the lane is deadlocked: fail.
+    2. An encryption key is missing: snooze. The payload, result or follow-up is invalid, or the lane deadlocks: fail.
     3. `never_retry` matches the error: fail.
     4. `retry_strategy` returns or raises a decision.
     5. `retry_on` does not match the error: fail.
@@ -451,7 +451,7 @@ def _apply_rules(
         return error
     if isinstance(error, MissingKeyError):
         return AwaitKey(error.key_id)
-    if isinstance(error, DecodeError | InvalidResultError):
+    if isinstance(error, DecodeError | InvalidResultError | DuplicateFollowUpError):
         return Fail(str(error))
     if _is_lane_deadlock(error):
         return LaneDeadlock()

@@ -55,9 +55,10 @@ def define(
     ],
 )
 def test_delayed_duplicate_raises(test: MemoryApp, kind: str, options: Any, first: Any, call: Any) -> None:
-    define(test.app, kind, [], call, **options).options(**first).enqueue(1)
+    job = define(test.app, kind, [], call, max_attempts=20, **options).options(**first).enqueue(1)
     with pytest.raises(UsageError, match="Snooze"):
         test.drain()
+    assert job.status().state == "dead"
 
 
 @pytest.mark.parametrize(
