@@ -151,3 +151,10 @@ def test_finds_the_step_of_a_job_that_completes_during_the_search(monkeypatch: p
         job.signal("never")
         monkeypatch.setattr(SyncContentSearch, "search", lambda *args: (test.drain(), search(*args))[1])
         assert test.app.bulk().erase("tag:mail contains:ada@example.com").changed == 1
+
+
+def test_other_letter_case_does_not_match_inside_a_word() -> None:
+    with memory_app() as test:
+        task = test.app.task(echo)
+        task.enqueue_many([(text,) for text in ("ADA", "to:\\nada", "Adams", {"metadata": 1}, "Canada", "ADAMS")])
+        assert test.app.bulk().erase("contains:Ada", dry_run=True).selected == 3

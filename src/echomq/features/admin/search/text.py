@@ -15,11 +15,19 @@ _ESCAPE: Final = re.compile(r"""\\{1,8}(?:u([0-9a-fA-F]{4})|x([0-9a-fA-F]{2})|([
 
 
 class TextSearch:
-    """Looks for one text. With `is_loose`, it ignores letter case, and whether JSON or a URL has escaped characters."""
+    """Looks for one text. With `is_loose`, it ignores letter case, and whether JSON or a URL has escaped characters.
+
+    A match in another letter case must not be inside a longer word, or `Ada` would find every job with `metadata`.
+    """
 
     def __init__(self, text: str, *, is_loose: bool) -> None:
         self._is_loose = is_loose
         self._texts = self._spell(text)
+        self._folded = self._fold_all(text)
+        # In quoted text, a newline or tab is written as a backslash and a letter, so a word can also start after that.
+        texts = "|".join(map(re.escape, self._folded))
+        self._in_any_case = re.compile(rf"(?:(?<![a-z])|(?![a-z])|(?<=\\[nrt]))(?:{texts})(?:(?![a-z])|(?<![a-z]))")
+        self._as_words = re.compile(rf"(?:(?<![\w-])|(?<=\\[nrt]))(?:{texts})(?![\w-])", re.ASCII)
 
     def is_in(self, value: object) -> bool:
         """Return whether the text occurs in a key or a single value within `value`."""
@@ -27,26 +35,28 @@ class TextSearch:
 
     def is_in_text(self, whole: str) -> bool:
         """Return whether the text occurs in a string."""
-        return any(text in spelling for spelling in self._spell(whole) for text in self._texts)
+        return any(text in spelling for spelling in self._spell(whole) for text in self._texts) or (
+            self._is_loose
+            and any(
+                text in folded and self._in_any_case.search(folded)  # The pattern alone would be slow.
+                for folded in self._fold_all(whole)
+                for text in self._folded
+            )
+        )
 
     def is_whole_in(self, value: object) -> bool:
-        """Return whether the text occurs as whole words. With parts, a secret could be guessed letter by letter.
-
-        In quoted text, a newline or tab is written as a backslash and a letter, so a word can also start after that.
-        """
-        words = re.compile(
-            rf"(?:(?<![\w-])|(?<=\\[nrt]))(?:{'|'.join(map(re.escape, self._texts))})(?![\w-])", re.ASCII
-        )
-        return any(words.search(spelling) for whole in _list_texts(value) for spelling in self._spell(whole))
+        """Return whether the text occurs as whole words. With parts, a secret could be guessed letter by letter."""
+        return any(self._as_words.search(folded) for whole in _list_texts(value) for folded in self._fold_all(whole))
 
     def equals(self, value: object) -> bool:
         """Return whether a single value is written as the text."""
-        return (text := to_text(value)) is not None and not self._texts.isdisjoint(self._spell(text))
+        return (text := to_text(value)) is not None and not self._folded.isdisjoint(self._fold_all(text))
 
     def _spell(self, text: str) -> set[str]:
-        if not self._is_loose:
-            return {text}
-        return {_fold(text), _fold(_unescape(text))} if "\\" in text or "%" in text else {_fold(text)}
+        return {text, _unescape(text)} if self._is_loose and ("\\" in text or "%" in text) else {text}
+
+    def _fold_all(self, text: str) -> set[str]:
+        return set(map(_fold, self._spell(text))) if self._is_loose else {text}
 
 
 def _list_texts(value: object) -> Iterator[str]:
