@@ -107,6 +107,8 @@ class FieldCollector:
         if getattr(cls, "__pydantic_root_model__", False):
             return [(holder, [record.root for record in records])]
         names = self._names.setdefault((holder, cls.__name__), set(layout.known if self._is_reader else ()))
+        if _ANY_NAME in layout.known and not self._is_reader:
+            names.update(*(record.__pydantic_extra__ or () for record in records))
         columns: list[tuple[str, Column]] = []
         for attribute, name, default in layout.fields:
             column = list(map(getattr, records, repeat(attribute), repeat(default)))

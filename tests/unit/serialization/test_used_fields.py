@@ -152,6 +152,9 @@ def test_model_knows_its_aliases_and_extra_fields() -> None:
     assert receive(make_model("Refund", [*ORDER, ("cents", int, cents)]), payload).cents == 5
     assert receive(make_model("Refund", ORDER, __config__={"extra": "allow"}), payload).amount == 5
 
+    lenient = make_model("Refund", ORDER, __config__={"extra": "allow"})
+    assert_deferred(make_model("Refund", ORDER), send(lenient, lenient(order=7, amount=5)))
+
 
 def test_registered_class_is_checked_without_an_annotation() -> None:
     old_app, new_app, new = EchoMQ(), EchoMQ(), record("Refund", WITH_AMOUNT)
