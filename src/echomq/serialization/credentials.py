@@ -13,7 +13,9 @@ from typing import Any, Final
 import msgspec
 
 from echomq._redaction import REDACTED
+from echomq._utils.validation import FLAGS
 from echomq.errors import DecodeError
+from echomq.serialization.codecs import Encoding
 from echomq.serialization.envelope import MAX_DISPLAYED_BYTES, decode_envelope
 from echomq.serialization.values import decode_stored_arguments
 
@@ -24,7 +26,7 @@ _ENDINGS: Final = (
 )
 _HEADER: Final = "authorization"  # Not an ending, because a `card_authorization` is only an id.
 _ANY_ENDING: Final = "|".join(_ENDINGS).replace("_", "[_-]?")
-_NAME: Final = re.compile(rf"[\w-]*(?:{_ANY_ENDING}|password\d)|{_HEADER}", re.IGNORECASE)
+_NAME: Final = re.compile(rf"(?!(?:is|has)[_-])[\w-]*(?:{_ANY_ENDING}|password\d)|{_HEADER}", re.IGNORECASE)
 
 # A worker searches the payload of every job. For speed, this pattern starts with the literal text that ends a JSON key,
 # and then looks back: first at two letters, and only then at each spelling, because a lookbehind has a fixed width.
@@ -41,6 +43,11 @@ def is_credential(name: object) -> bool:
     return isinstance(name, str) and _NAME.fullmatch(name) is not None
 
 
+def is_flag(value: object) -> bool:
+    """Return whether a value only says yes or no, as `True`, `1` and `"true"` do."""
+    return value in (0, 1) if isinstance(value, int) else isinstance(value, str) and value[:6].lower() in FLAGS
+
+
 def may_have_credentials(payload: bytes) -> bool:
     """Return False if a quick search rules out that a payload has an argument or a field with a credential's name."""
     if payload[:1] == b"{" and payload.find(b"zlib") < 0:
@@ -50,6 +57,11 @@ def may_have_credentials(payload: bytes) -> bool:
         arguments = envelope.arguments(encoding)
     except DecodeError:
         return False
+    return may_name_credentials(arguments, encoding)
+
+
+def may_name_credentials(arguments: bytes | msgspec.Raw, encoding: Encoding) -> bool:
+    """Like `may_have_credentials`, for encoded arguments."""
     if encoding == "json":
         return _JSON_KEY.search(arguments) is not None
     lower = bytes(arguments).lower()
@@ -79,7 +91,7 @@ def drop_credentials(arguments: Mapping[str, Any]) -> tuple[dict[str, Any], dict
             return {key: drop(f"{path}.{key}", key, item) for key, item in value.items()}
         if type(value) in (list, tuple):
             return type(value)(drop(f"{path}.{index}", index, item) for index, item in enumerate(value))
-        if value and type(value) in (str, bytes, int) and is_credential(name):
+        if value and type(value) in (str, bytes, int) and is_credential(name) and not is_flag(value):
             found[path] = value
             return REDACTED
         return value

@@ -528,7 +528,7 @@ class EnvelopeWriter:
         headers: Mapping[str, str] | None = None,
         workflow: NodeLink | None = None,
         tags: Sequence[str] = (),
-        secrets: Sequence[str] = (),
+        secrets: Sequence[str] | None = None,
         used_fields: UsedFields = (),
     ) -> bytes:
         """Return an envelope that includes the optional fields that are set."""
@@ -542,7 +542,7 @@ class EnvelopeWriter:
             "delay_ms": delay_ms,
             "due_at": due_at,
             "headers": dict(headers) if headers else None,
-            "secrets": secrets or None,
+            "secrets": secrets,
             "used_fields": used_fields or None,
             "workflow": workflow,
         }

@@ -37,7 +37,7 @@ from echomq._utils.introspection import get_annotations, get_signature
 from echomq._utils.paths import get_path
 from echomq.errors import DecodeError, InvalidOptionError
 from echomq.serialization.codecs import Encoding, InvalidValueError, encode, split_map
-from echomq.serialization.credentials import drop_credentials, is_credential
+from echomq.serialization.credentials import drop_credentials, is_credential, is_flag
 from echomq.serialization.envelope import MAX_DISPLAYED_BYTES, MAX_VERSION, decode_envelope, peek_task_name
 from echomq.serialization.hints import UnsupportedHintError, is_undefined, resolve_hint
 from echomq.serialization.models import is_pydantic_model
@@ -200,8 +200,8 @@ def _name_secrets(arguments: Mapping[str, object], paths: Sequence[str]) -> dict
         # The path of a declared secret has up to two levels, and that of a credential has any number.
         if (value := select_secrets(arguments, [path])[0]) is None:
             value = get_path(arguments, tuple(path.split(".")))
-        is_flag = isinstance(value, bool) and is_credential(name.rpartition(".")[2])  # Such as `reset_password`.
-        if value not in (None, "") and not is_flag:
+        is_switch = is_flag(value) and is_credential(name.rpartition(".")[2])  # Such as `reset_password`.
+        if value not in (None, "") and not is_switch:
             names[path] = name
     return names
 

@@ -35,6 +35,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.tags import MAX_TAGS, check_tags
 from echomq.protocol.validation import check_max_attempts, check_priority
+from echomq.serialization.credentials import may_name_credentials
 from echomq.serialization.envelope import NO_TIMEOUT_MS, NodeLink, UsedFields
 from echomq.serialization.values import decode_stored_arguments
 
@@ -166,7 +167,9 @@ class Message[R](msgspec.Struct, frozen=True, gc=False):
         tags = self._render_tags() if options.tag_templates else options.tags
         # The server gets these options separately. The payload has copies, for reruns and for measuring wait time.
         has_copies = options.priority or delay_ms or options.at_ms
-        secrets = self.definition.secret_paths
+        secrets = self.definition.secret_paths or None
+        if workflow and not secrets and may_name_credentials(self.arguments, self.definition.encoding):
+            secrets = ()  # Even an empty list makes the server delete the payload of a completed node.
         has_lists = tags or secrets or self.used_fields
         if not (has_limits or expires_in_ms or has_copies or options.headers or workflow or has_lists):
             return writer.write(self.arguments)

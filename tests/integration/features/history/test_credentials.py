@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 
 from echomq import BatchItem, Context, EchoMQ, Limit, Retry, Worker
 from echomq._redaction import REDACTED
+from echomq.app import state_of
 from echomq.serialization import credentials
 from echomq.serialization.celery_calls import read_celery_arguments, summarize_celery_call
 from echomq.testing import memory_app
@@ -174,3 +176,25 @@ def test_every_documented_name_is_found_in_every_style(encode: Any) -> None:
     for name in [*names, "new_password2", "stripe_secret_key"]:
         for style in (name, name.upper(), name.title().replace("_", "-"), name.title().replace("_", "")):
             assert credentials.read_credentials(encode({"task": "t", "args": {"a": {style: SECRET}}})) == [SECRET]
+
+
+@pytest.mark.parametrize("encoding", ["json", "msgpack"])
+@pytest.mark.parametrize("keys", [None, KEYS])
+def test_completed_workflow_keeps_no_payload_with_a_nested_credential(encoding: Any, keys: list[str] | None) -> None:
+    def nested(login: Login) -> None: ...
+
+    def keywords(**options: str) -> None: ...
+
+    with memory_app(EchoMQ(encryption_keys=keys)) as test:
+        first, second = (test.app.task(encoding=encoding)(each) for each in (nested, keywords))
+        workflow = chain(first.node(Login("ada", SECRET)), second.node(smtp_password=SECRET)).enqueue()
+        key = test.app.jobs("default").keys.base + f"workflow:{workflow.workflow_id}".encode()
+        read_nodes = partial(state_of(test.app).session.sync.command, "HMGET", key, "p0", "p1")
+        assert str(read_nodes()).count("task") == 2
+        test.drain()
+        assert "task" not in str(read_nodes())
+
+
+@pytest.mark.parametrize("arguments", [{"is_secret": 7}, {"isSecret": 1}, {"reset_password": "True"}])
+def test_flag_is_no_credential(arguments: dict[str, object]) -> None:
+    assert credentials.drop_credentials({"body": arguments}) == ({"body": arguments}, {})
