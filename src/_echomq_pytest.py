@@ -6,7 +6,6 @@ so test runs that do not use its fixtures do not pay for importing echomq.
 
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 import pytest
@@ -71,18 +70,27 @@ def echomq_real_app(echomq_application: "EchoMQ", echomq_server: "PrivateServer"
 
 
 @pytest.fixture(autouse=True)
-def _echomq_isolation(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Once a project has named its application, keep each test and its other fixtures away from the real server."""
+def _echomq_guard(request: pytest.FixtureRequest) -> Iterator[bool]:
+    """Once a project has named its application, block real servers. Yields whether the test needs a test server."""
     definitions = request._fixturemanager.getfixturedefs("echomq_application", request.node) or ()  # noqa: SLF001 - no public API
-    with ExitStack() as stack:
-        if len(definitions) > 1:
-            from echomq.connector.isolation import ACTIVE_OVERRIDES, block_real_servers
+    if len(definitions) <= 1:
+        yield False
+        return
+    from echomq.connector.isolation import ACTIVE_OVERRIDES, block_real_servers, is_test_detected
 
-            # A fixture with a wider scope may have chosen a server, and each parameter may be another application.
-            if ACTIVE_OVERRIDES or (definitions[-1].params and "echomq_application" not in request.fixturenames):
-                stack.enter_context(block_real_servers())
-            else:
-                request.getfixturevalue(
-                    "echomq_real_app" if "echomq_real_app" in request.fixturenames else "echomq_app"
-                )
-        yield
+    if ACTIVE_OVERRIDES or is_test_detected():  # Django, or a fixture with a wider scope, has chosen a server.
+        yield False
+        return
+    with block_real_servers():
+        # Each parameter of the fixture may be another application.
+        yield not definitions[-1].params or "echomq_application" in request.fixturenames
+
+
+@pytest.fixture(autouse=True)
+def _echomq_isolation(request: pytest.FixtureRequest, _echomq_guard: bool) -> None:  # noqa: FBT001 - a fixture
+    """Switch to a test server after the project's autouse fixtures, which may configure the application."""
+    if _echomq_guard:
+        for name in request._fixturemanager._getautousenames(request.node):  # noqa: SLF001 - no public API
+            if name != "_echomq_isolation":
+                request.getfixturevalue(name)
+        request.getfixturevalue("echomq_real_app" if "echomq_real_app" in request.fixturenames else "echomq_app")

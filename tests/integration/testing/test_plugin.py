@@ -79,7 +79,6 @@ def test_no_test_reaches_the_real_server(project: pytest.Pytester) -> None:
     project.makepyfile(
         test_without_fixture="""
         import pytest
-        from echomq import EchoMQ
         from echomq.errors import ValidationError
         from echomq.testing import memory_app
         from tasks import app, sign_up, welcome
@@ -105,6 +104,20 @@ def test_no_test_reaches_the_real_server(project: pytest.Pytester) -> None:
                 sign_up(2)
                 assert len(shared.drain().for_task(welcome)) == 1
 
+        class TestAutouse:
+            @pytest.fixture(autouse=True)
+            def configure(self):
+                self.application = app
+                with pytest.raises(ValidationError):
+                    sign_up(1)
+
+            @pytest.fixture
+            def echomq_application(self):
+                return self.application
+
+            def test_comes_first(self):
+                assert sign_up(1).status().state == "pending"
+
         class TestParameters:
             @pytest.fixture(params=[1, 2])
             def echomq_application(self):
@@ -118,7 +131,7 @@ def test_no_test_reaches_the_real_server(project: pytest.Pytester) -> None:
                 echomq_app.assert_enqueued_once(welcome, 1)
         """
     )
-    project.runpytest_subprocess(*OPTIONS).assert_outcomes(passed=6)
+    project.runpytest_subprocess(*OPTIONS).assert_outcomes(passed=7)
 
 
 @pytest.mark.slow
