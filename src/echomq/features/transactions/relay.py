@@ -75,7 +75,7 @@ class Relay:
     def look_up_use(relays: Sequence["Relay"]) -> None:
         """Ask the server, in one call, which of an application's optional databases are in use."""
         tags = relays[0]._tags  # noqa: SLF001
-        with suppress(EchoMQError):
+        with suppress(Exception):  # The caller asks again.
             tags.add_databases(tags.look_up([relay._database.tag for relay in relays]))  # noqa: SLF001
 
     def probe_use(self) -> bool:
