@@ -43,11 +43,12 @@ STEPS: Final[tuple[Step, ...]] = (
     Step("Name the limits of renamed tasks"),
     Step("Annotate the parameters of keys"),
     Step("Increase `version` before you remove a field"),
-    Step("Loop over `ctx.iterate` itself"),
+    Step("Check your loops over `ctx.iterate`"),
     Step("Expect single errors in a `retry_strategy`"),
     Step("Pass ids instead of passwords if you rerun jobs"),
     Step("Force the removal of jobs with undos"),
     Step("Let tests ask for a real server"),
+    Step("Let a unique task repeat with `Snooze`"),
 )
 """The steps since the last release."""
 
