@@ -49,10 +49,7 @@ def test_sample_tests_pass(project: Path) -> None:
 
 
 @pytest.mark.slow
-def test_usefixtures_setting_isolates_every_test(project: Path) -> None:
-    (project / "pytest.ini").unlink()
-    (settings,) = re.findall(r"^```toml\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
-    (project / "pyproject.toml").write_text(settings, encoding="utf-8")
+def test_application_fixture_isolates_every_test(project: Path) -> None:
     (project / "test_bare.py").write_text(
         "from tasks import sign_up\n\ndef test_without_a_fixture() -> None:\n    sign_up(42)\n", encoding="utf-8"
     )

@@ -51,11 +51,20 @@ def test_production_without_a_url_can_migrate_but_not_enqueue(project: Project) 
 def test_url_as_a_django_setting_is_refused_even_with_debug(project: Project) -> None:
     url = project.environ.pop("ECHOMQ_URL")
     project.configure(ECHOMQ_URL=url)
-    migrate(project)
-    error, stored = project.shell(ENQUEUES).splitlines()
-    assert ("ECHOMQ = {'URL': ...}" in error, url in error, stored) == (True, False, "0 0")
-    assert error in project.manage("echomq", "worker", "--single-process", "--burst", code=2)
+    error = project.manage("check", code=1)
+    assert ("ECHOMQ['URL']" in error, url in error) == (True, False)
+    without_integration = """
+from django.conf import settings
+from echomq import EchoMQ, errors
+settings.configure(DEBUG=True, ECHOMQ_URL="redis://host")
+try:
+    EchoMQ().task_by_name("task").enqueue()
+except errors.ValidationError as error:
+    print(error)
+"""
+    assert "ECHOMQ = {'URL': ...}" in project.python("-c", without_integration)
     project.configure(ECHOMQ={"URL": url})
+    migrate(project)
     assert project.shell(ENQUEUES).splitlines()[0] == "accepted"
 
 

@@ -45,8 +45,7 @@ from echomq.features.steps.queries import (
     select_keys,
 )
 from echomq.features.steps.replay import Replay
-from echomq.protocol.steps.calls import MIN_STEP_BYTES
-from echomq.protocol.steps.records import NewRecord, Record, RecordKind
+from echomq.protocol.steps.records import MIN_STEP_BYTES, NewRecord, Record, RecordKind
 
 _Plan = Generator[Any, Any, PagedIteration]
 """Yields QuerySets, is sent their rows, and returns the iteration."""

@@ -189,7 +189,7 @@ class Comparison:
 
     def check(self, jobs: MemoryApp, name: str) -> None:
         plan, seen, expected, is_ordered = self.plan, self.seen, self.expected, self.select().ordered
-        limits = {"MAX_KEYED_ITEMS": plan.max_keys, "_MAX_LOADED_KEYS": plan.max_loaded_keys}
+        limits: dict[str, Any] = {"MAX_KEYED_ITEMS": plan.max_keys, "_MAX_LOADED_KEYS": plan.max_loaded_keys}
         with mock.patch.multiple(querysets, _PAGE_SIZE=plan.page_size, **limits):
             job = enqueue(jobs, self.coroutine if plan.is_async else self.function, name=name)
             jobs.drain(raise_errors=False)
