@@ -405,6 +405,8 @@ def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
         stored error.
     """
     try:
+        if not isinstance(error, BaseExceptionGroup):
+            return _apply_rules(policy, error, (), attempt)
         groups = [member for member in _walk_group(error) if isinstance(member, BaseExceptionGroup)]
         return _combine([_apply_rules(policy, leaf, groups, attempt) for leaf in list_leaves(error)])
     except BaseException as failure:  # isinstance() and str() can run arbitrary user code.
