@@ -191,9 +191,10 @@ class LimiterClient:
         elif type(action) is BuryAction:
             self.record_dead(ended.job_id)
 
-    def record_dead(self, job_id: JobId) -> None:
+    def record_dead(self, job_id: JobId, payload: bytes | None = None) -> None:
         """Have `advance` look up and visit the limiter of a job that died without being decoded by this worker."""
-        if self.has_limiters:
+        # This may be the first limited job that the worker sees.
+        if self.has_limiters or self.may_block(payload):
             self._mark_due([None], EndedAttempt(job_id))
 
     def _mark_due(self, limiters: Iterable[str | None], ended: EndedAttempt | None) -> None:

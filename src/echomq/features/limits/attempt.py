@@ -133,4 +133,4 @@ class LimitedAttempt(Attachment):
 def record_burial(client: LimiterClient, job: ActiveJob) -> None:
     """Unblock the jobs behind one that was dead-lettered before it got a `LimitedAttempt`, such as a corrupt one."""
     if job.find(LimitedAttempt) is None:
-        client.record_dead(job.job_id)
+        client.record_dead(job.job_id, job.payload)

@@ -71,7 +71,7 @@ class LimiterServices(Feature):
 
     def job_reaped(self, job: ActiveJob) -> None:
         """Unblock the job that follows one that was dead-lettered because its worker had died."""
-        self._limiters.record_dead(job.job_id)
+        self._limiters.record_dead(job.job_id, job.payload)
 
     async def close(self, *, timeout_ms: int) -> None:
         """Stop the services, and unblock the jobs that follow the last ones that this worker ran."""
