@@ -315,9 +315,7 @@ class OutboxProducer:
     def _in_use(self, look_up: LookUp) -> list[OutboxDatabase]:
         """Return the databases that can have rows."""
         databases, tags = [*map(self._open, self._middleware.outbox_databases)], self._tags
-        if unknown := {each.tag for each in databases if each.is_optional} - tags.databases:
-            with suppress(DisconnectedError):
-                tags.add_databases(look_up(unknown))
+        tags.look_up_databases([each.tag for each in databases if each.is_optional], look_up)
         return [each for each in databases if not each.is_optional or each.tag in tags.databases]
 
     def _find_rows(self, job_id: JobId) -> list[OutboxRow]:

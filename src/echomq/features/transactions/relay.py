@@ -49,7 +49,12 @@ The usual limit, `MAX_REPLICA_WAIT_S`, is counted in memory, so a relay that kee
 
 
 class Relay:
-    """Works on one database, from one thread. Its methods raise the errors of the database driver and of the server."""
+    """Works on one database, from one thread. Its methods raise the errors of the database driver and of the server.
+
+    Attributes:
+        tags: The tags of the application's server, which all its relays share.
+        database_tag: The tag of the relay's database.
+    """
 
     def __init__(
         self,
@@ -61,7 +66,8 @@ class Relay:
     ) -> None:
         self._database = OutboxDatabase(database, sessions.namespace)
         self._sender = sender
-        self._tags = tags
+        self.tags = tags
+        self.database_tag = self._database.tag
         self._foreign_tags: set[str] = set()
         self._middleware = middleware
         self._replicas = ReplicaCheck(sessions)
@@ -69,32 +75,25 @@ class Relay:
     @property
     def is_in_use(self) -> bool:
         """Whether the database is known to use the outbox. `step` and the operators' methods assume so."""
-        return not self._database.is_optional or self._database.tag in self._tags.databases
-
-    @staticmethod
-    def look_up_use(relays: Sequence["Relay"]) -> None:
-        """Ask the server, in one call, which of an application's optional databases are in use."""
-        tags = relays[0]._tags  # noqa: SLF001
-        with suppress(Exception):  # The caller asks again.
-            tags.add_databases(tags.look_up([relay._database.tag for relay in relays]))  # noqa: SLF001
+        return not self._database.is_optional or self.database_tag in self.tags.databases
 
     def probe_use(self) -> bool:
         """Return whether the database is in use. Unless that is known, look for rows that were stored in it."""
-        tag = self._database.tag
+        tag = self.database_tag
         with suppress(Exception):  # The database may be unreachable from here, or of a kind that has no outbox.
             if not self.is_in_use and self._database.run(lambda table: table.has_rows_of(tag)):
-                self._tags.add_databases([tag])
+                self.tags.add_databases([tag])
         return self.is_in_use
 
     def is_own(self, tag: str) -> bool:
         """Return whether workers take the rows that have a server's tag."""
-        return tag == self._tags.own or bool(self._tags.look_up([tag]))
+        return tag == self.tags.own or bool(self.tags.look_up([tag]))
 
     def step(self) -> bool:
         """Relay one batch of the rows that are due, and return whether there may be more."""
         read_at_ms = SYSTEM_CLOCK.unix_ms()
         rows = self._read_own(lambda table: table.claim(_BATCH_SIZE, LEASE_MS))
-        self._tags.record()  # Workers with the next URL of this server then take the rows of this one.
+        self.tags.record()  # Workers with the next URL of this server then take the rows of this one.
         self._relay(rows, read_at_ms)
         return len(rows) == _BATCH_SIZE
 
@@ -229,7 +228,7 @@ class Relay:
         return {claimed for claimed in rows if claimed.row in unreplicated and claimed.created_at_ms > oldest_ms}
 
     def _read_own[T](self, read: Callable[[OutboxTable], T], adopted: Sequence[str] = ()) -> T:
-        return self._tags.read_own(partial(self._database.run, read), foreign=self._foreign_tags, adopted=adopted)
+        return self.tags.read_own(partial(self._database.run, read), foreign=self._foreign_tags, adopted=adopted)
 
 
 def _describe_rejection(outcome: Outcome, row: OutboxRow) -> str | None:

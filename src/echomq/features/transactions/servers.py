@@ -25,7 +25,7 @@ from echomq.connector.address import Address, parse_endpoint
 from echomq.engine.session.connections import ServerAddress
 from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.engine.session.session import SessionManager
-from echomq.errors import EchoMQError, ServerError
+from echomq.errors import DisconnectedError, EchoMQError, ServerError
 from echomq.features.transactions.table import TAG_LENGTH, Scope
 from echomq.protocol.shared.calls import add_markers, get_markers
 from echomq.protocol.sizes import split_batches, verdicts_or_raise
@@ -101,6 +101,12 @@ class ServerTags:
         if tags:
             self.databases = self.databases.union(tags)
             self.record_soon()
+
+    def look_up_databases(self, tags: Collection[str], look_up: LookUp | None = None) -> None:
+        """Ask the server which of some optional databases are in use. If it is unavailable, nothing changes."""
+        if unknown := {*tags} - self.databases:
+            with suppress(DisconnectedError):
+                self.add_databases((look_up or self.look_up)(unknown))
 
     def look_up(self, tags: Collection[str]) -> Collection[str]:
         """Return those tags that the server has recorded."""

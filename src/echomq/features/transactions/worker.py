@@ -114,17 +114,18 @@ class _Starter(_Poller):
 
     def run(self) -> None:
         probe_at, intervals_s = 0.0, itertools.chain(_PROBE_INTERVALS_S, itertools.repeat(_PROBE_INTERVALS_S[-1]))
-        unprobed: list[_RelayThread] = []
         try:
             while self._unused and not self._stopping.is_set():
-                Relay.look_up_use([thread.relay for thread in self._unused])
+                relays = [thread.relay for thread in self._unused]
+                with contextlib.suppress(Exception):  # The next round asks again.
+                    relays[0].tags.look_up_databases([relay.database_tag for relay in relays])
                 self.start_used()
-                if SYSTEM_CLOCK.monotonic() >= probe_at and not unprobed:
-                    probe_at, unprobed = SYSTEM_CLOCK.monotonic() + next(intervals_s), [*self._unused]
-                if not unprobed:
-                    self._rest()
-                else:  # One at a time, because an unreachable database takes long to fail.
-                    unprobed.pop(0).relay.probe_use()
+                if SYSTEM_CLOCK.monotonic() >= probe_at:
+                    probe_at = SYSTEM_CLOCK.monotonic() + next(intervals_s)
+                    for relay in itertools.takewhile(lambda _: not self._stopping.is_set(), relays):
+                        relay.probe_use()
+                        self.start_used()
+                self._rest()
         finally:
             self.caught_up.set()
             for thread in self._unused:
