@@ -17,7 +17,7 @@ from echomq._utils.text import did_you_mean
 from echomq._utils.validation import check_parameter_names
 from echomq.engine.tasks.definition import TaskOptions
 from echomq.engine.tasks.options.job_tags import check_tag_templates, render_tags, template_parameters
-from echomq.engine.tasks.options.limit import Limit, cost_parameters, key_parameters, normalize_id
+from echomq.engine.tasks.options.limit import Limit, cost_parameters, key_parameters, normalize_argument
 from echomq.engine.tasks.options.unique import check_unique
 from echomq.engine.tasks.retry import RetryPolicy
 from echomq.errors import InvalidOptionError
@@ -89,7 +89,7 @@ class MergedOptions:
             compared = json.loads(json.dumps({name: changed[name] for name in names}))  # Makes all keys sortable.
             for param in parameters:
                 if param.name in compared and param.annotation is param.empty:
-                    compared[param.name] = normalize_id(compared[param.name])
+                    compared[param.name] = normalize_argument(param, compared[param.name])
             options["unique_key"] = json.dumps(compared, sort_keys=True)
         return options
 

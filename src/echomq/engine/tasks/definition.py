@@ -32,7 +32,14 @@ from echomq._utils.validation import (
 from echomq.engine.tasks.arguments import ArgumentCodec, Arguments
 from echomq.engine.tasks.batch import BATCH_OPTIONS, ITEM_PARAMETER, BatchPolicy
 from echomq.engine.tasks.options.job_tags import check_tag_templates, template_parameters
-from echomq.engine.tasks.options.limit import Limit, cost_parameters, key_parameters, limiter_name, normalize_id
+from echomq.engine.tasks.options.limit import (
+    Limit,
+    cost_parameters,
+    key_parameters,
+    limiter_name,
+    normalize_argument,
+    normalize_id,
+)
 from echomq.engine.tasks.options.naming import check_aliases, check_stored_name, check_task_name, default_task_name
 from echomq.engine.tasks.options.on_commit import OnCommit, check_on_commit
 from echomq.engine.tasks.options.unique import Unique, check_unique
@@ -197,11 +204,7 @@ class TaskDefinition:
         """Return what stands for the value at a path of the arguments in the key of `limit` or `unique`."""
         if (param := self.find_unannotated(path)) is None:
             return value
-        if len(path) == 1 and param.kind is param.VAR_POSITIONAL:
-            return [*map(normalize_id, value)]
-        if len(path) == 1 and param.kind is param.VAR_KEYWORD:
-            return {name: normalize_id(item) for name, item in value.items()}
-        return normalize_id(value)
+        return normalize_argument(param, value) if len(path) == 1 else normalize_id(value)
 
     def find_unannotated(self, path: Sequence[str]) -> inspect.Parameter | None:
         """Return the parameter that a path of the arguments starts with, if that parameter has no annotation."""

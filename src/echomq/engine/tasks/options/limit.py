@@ -8,7 +8,8 @@ import hashlib
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, Literal, cast
+from inspect import Parameter
+from typing import Any, Final, Literal, cast
 from uuid import UUID
 
 from echomq._utils.parsing import parse_count, parse_rate
@@ -243,6 +244,15 @@ def normalize_id(value: object) -> object:
     if type(value) is str and re.fullmatch(_INTEGER, value):
         return int(value)
     return str(value) if isinstance(value, UUID) else value
+
+
+def normalize_argument(parameter: Parameter, value: Any) -> object:
+    """Apply `normalize_id` to the value of a parameter, or to each value in `*args` or `**kwargs`."""
+    if parameter.kind is Parameter.VAR_POSITIONAL:
+        return [*map(normalize_id, value)]
+    if parameter.kind is Parameter.VAR_KEYWORD:
+        return {name: normalize_id(item) for name, item in value.items()}
+    return normalize_id(value)
 
 
 def limiter_name(limit: Limit, task: str, lane: str | None, key: bytes) -> str:

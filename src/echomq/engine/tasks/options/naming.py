@@ -38,7 +38,7 @@ def check_aliases(name: str, aliases: object) -> tuple[str, ...]:
 def check_stored_name(task: str, aliases: Sequence[str], option: str, name: str | None) -> None:
     """Reject a renamed task's `Limit` or `Unique` that has no `name`, and so is stored under the task's new name.
 
-    Falling back to an alias would only put off the change of name until that alias is removed.
+    Falling back to an alias would only postpone the change of name until that alias is removed.
     """
     if aliases and name is None:
         raise InvalidTaskError(
