@@ -554,7 +554,7 @@ class _Generator:
         self._total_work = 0.0
         self._numbers = count(1)
         self._events: list[Event] = []
-        self._tasks = {name: self._task_options() for name in ("a" if self._is_focused else self._pick("a", "ab"))}
+        self._tasks = {name: self._task_options(name) for name in ("a" if self._is_focused else self._pick("a", "ab"))}
 
     def _focused_features(self) -> list[str]:
         if self._opening:
@@ -630,12 +630,13 @@ class _Generator:
 
     # Options
 
-    def _task_options(self) -> Options:
+    def _task_options(self, task: str) -> Options:
         options = self._job_options(0.4)
         if limit := self._limit():
             options["limit"] = limit
         if (unique := self._unique()) is not None and not (limit.get("ordered") and self._chance(0.95)):
-            options["unique"] = unique
+            # A deploy must keep the name, so the seed decides instead of a draw.
+            options["unique"] = unique | ({} if self._seed % 3 else {"name": f"former.{task}"})
         if self._uses("batch", 0.3 if limit.get("ordered") else 0.8):
             options |= {"max_size": self._pick(2, 4)} | self._some(0.5, max_wait=[0.2], per_lane=[True])
         if self._failure_rate:
@@ -822,7 +823,7 @@ class _Generator:
         event = Event(at, self._pick(*self._faults), seconds=self._pick(0.1, 1, 1, 5))
         if event.do == "deploy" and self._chance(0.8):
             event.task = self._pick(*self._tasks)
-            old, new = self._tasks[event.task], self._task_options()
+            old, new = self._tasks[event.task], self._task_options(event.task)
             # Stored jobs depend on the queue and the signature, and their callers on the result.
             fixed = ("queue", "max_size", "max_wait", "per_lane", "result_ttl")
             event.options = {name: value for name, value in new.items() if name not in fixed}

@@ -66,7 +66,7 @@ OPTIONS: dict[type, tuple[Callable[[], list[Options]], Exclusions]] = {
     ),
     EnqueueOptions: (lambda: [call.options for call in calls()], {}),
     Limit: (lambda: [task.get("limit", {}) for task in tasks()], {}),
-    Unique: (lambda: [task.get("unique", {}) for task in tasks()], {"Only concerns renaming a task": "name"}),
+    Unique: (lambda: [task.get("unique", {}) for task in tasks()], {}),
     LimitOptions: (lambda: [plan.limits for plan in plans()], {}),
     LaneLimitOptions: (lambda: [event.options for event in events("lanes.set_limits")], {}),
     TaskLimitOptions: (lambda: [event.options for event in events("jobs.set_task_limits")], {}),
