@@ -68,7 +68,7 @@ Actions = dict[str, Callable[[Request], Awaitable[object]]]
 
 ON_ONE_JOB: Actions = {
     "jobs.cancel": lambda r: r.jobs.cancel(r.target),
-    "jobs.remove": lambda r: r.jobs.remove(r.target),
+    "jobs.remove": lambda r: r.jobs.remove(r.target, **r.event.options),
     "jobs.reprocess": lambda r: r.jobs.reprocess(r.target, **r.event.options),
     "jobs.promote_now": lambda r: r.jobs.promote_now(r.target),
     "jobs.reschedule": lambda r: r.jobs.reschedule(r.target, delay_ms=r.ms),
@@ -82,7 +82,7 @@ ON_MANY_JOBS: Actions = {
     "jobs.repair": lambda r: r.jobs.repair(),
     "lanes.purge": lambda r: r.lanes.purge(r.lane),
     "bulk.cancel": lambda r: r.app.abulk().cancel(r.selection),
-    "bulk.remove": lambda r: r.app.abulk().remove(r.selection),
+    "bulk.remove": lambda r: r.app.abulk().remove(r.selection, **r.event.options),
     "bulk.erase": lambda r: r.app.abulk().erase(r.selection),
     "bulk.retry": lambda r: r.app.abulk().retry(
         r.selection, **{name: value for name, value in r.event.options.items() if name != "cancelled"}

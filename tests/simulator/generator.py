@@ -810,6 +810,7 @@ class _Generator:
             "jobs.reprocess": self._some(0.5, reset_attempts=[True], force=[True]),
             "bulk.retry": self._some(0.5, reset_attempts=[True], force=[True], cancelled=[True]),
             "bulk.rerun": self._some(0.4, force=[True], by_name=[True]),
+            **{remove: {"force": True} for remove in ("jobs.remove", "bulk.remove") if self._seed % 2},
             "jobs.purge": self._some(0.5, scheduled=[True]),
             "jobs.signal": {"value": self._pick(1, 2, 3)} | self._some(0.15, name=UNAWAITED_SIGNALS),
             "jobs.set_limits": self._pick(capacity, self._queue_limits()),

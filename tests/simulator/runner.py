@@ -588,7 +588,7 @@ class _Simulation:
                 snapshot.is_settled = True
                 progress_at = self._kernel.now  # The next job may expire without a run, and block the rest in turn.
                 for queue in self._plan.queues:
-                    await self._act(Event(0, "bulk.remove", queue=queue))
+                    await self._act(Event(0, "bulk.remove", queue=queue, options={"force": True}))
             elif was_idle and states <= {"dead"} and not await self._has_other_work():
                 return True
             was_idle = states <= {"dead", "blocked"} and not snapshot.is_settled

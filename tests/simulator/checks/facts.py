@@ -407,6 +407,9 @@ class Facts:
     def _forward(self, action: Action) -> Action:
         """Address a signal or a cancellation to the copy that it has to reach."""
         copies = self.replacements(action.target, action.start) if action.event.do in _FORWARDED else []
+        if action.verdict == "CancelRequested" and not copies:  # It may have found a copy that is newer. Limit: races.
+            newer = self.replacements(action.target, action.end)
+            copies = [copy for copy in newer if any(stay.cancelled_at <= action.end for stay in copy.stays)]
         return self._forward(replace_fields(action, target=copies[-1].id)) if copies else action
 
     def _link(self, job_id: str, number: int) -> Job:
@@ -723,7 +726,8 @@ class Facts:
         verdicts = self._apply_cancellation(run, self._apply_timeout(run, self._own_verdicts(run)))
         if "dead" in verdicts and self.stored_verdicts(run) == {"undo"}:  # `undos_run_exactly_when_due` knows if so.
             verdicts = verdicts - {"dead"} | {"undo"}
-        if run.outcome == "interrupted" and self._has_finished_undos(run):  # Another attempt would have nothing to do.
+        is_interrupted = run.outcome == "interrupted" or run.interrupted_at < inf
+        if is_interrupted and self._has_finished_undos(run):  # Another attempt would have nothing to do.
             verdicts |= {"cancelled" if self._is_undone_on_request(run) else "dead"}
         is_given_up = run.end > self.given_up_at(run)  # Limit: threads.
         must_count = self.starts_once(run) or self.has_outlasted_timeout(run)

@@ -109,7 +109,7 @@ def _is_true(facts: Facts, job: Job, wait: Wait) -> bool:
             _was_cancelled_while_waiting(stay) and stay.end <= wait.end for stay in job.last_stays
         )
     if wait.answer == "error":
-        if "which task" in wait.value:  # `app.handle` has come too late to learn the type of the result.
+        if "needs the return type" in wait.value:  # `app.handle` has come too late to learn the type of the result.
             return any(facts.may_lack_history(run, wait.end) for run in runs)
         return "was erased" in wait.value and facts.was_erased(job, wait.end)
     has_lost_result = any(
@@ -411,7 +411,8 @@ def _is_deleted(facts: Facts, action: Action, job: Job, before: Listed, after: L
         is_refused = before.state == "active" and (has_slot or _is_bound(facts, job, action.end))
         if before.state == "active":  # `has_undos` only describes the start of the attempt.
             has_undos |= _declares_undo(job.origin.call.program)
-        return after is None or is_refused or has_undos or bool(name == "jobs.free_memory" and is_needed)
+        is_refused |= has_undos and "force" not in action.event.options
+        return after is None or is_refused or bool(name == "jobs.free_memory" and is_needed)
     if before.state == "dead":
         return after is not None
     # Only a worker can end a job that is running or has steps.
