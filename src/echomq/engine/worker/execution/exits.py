@@ -2,32 +2,44 @@
 
 Programs end with `sys.exit(0)`, and so does every Click command that a task calls. Such a job has succeeded. But signal
 handlers exit with 0 too, in the middle of the work. Only the traceback tells the two apart.
+
+If a task forks, the fork exits when it leaves the task's function, like a program that leaves its main script.
 """
 
 import asyncio
+import contextlib
 import inspect
+import os
 import signal
+import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, cast
 
+from echomq._utils.platforms import register_at_fork
 from echomq.engine.tasks.retry import Fail
 from echomq.engine.worker.job import CURRENT_JOB
 from echomq.engine.worker.telemetry.log import LOG
 
 _MAX_CHAIN_LENGTH: Final = 100
+_FORKED_BY: Final[list[object]] = []  # The job that has forked this process, if any.
 
 
 def call_until_exit(function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
     """Call a task, and treat `sys.exit(0)` as a return, so that dependencies and middleware see a success."""
     try:
         return function(*args, **kwargs)
-    except SystemExit as error:
-        if not is_success(error):
+    except BaseException as error:
+        if _FORKED_BY:
+            _exit_if_fork(error)
+        if not (issubclass(type(error), SystemExit) and is_success(cast("SystemExit", error))):
             raise
         _accept_exit(error)
+    finally:
+        if _FORKED_BY:
+            _exit_if_fork(SystemExit())
 
 
 async def await_until_exit(function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
@@ -40,7 +52,27 @@ async def await_until_exit(function: Callable[..., Any], args: Sequence[object],
         _accept_exit(error)
 
 
-def _accept_exit(error: SystemExit) -> None:
+def _record_fork() -> None:
+    _FORKED_BY[:] = filter(None, [CURRENT_JOB.get()])
+
+
+register_at_fork(after_in_child=_record_fork)
+
+
+def _exit_if_fork(error: BaseException) -> None:
+    """Exit with the status that Python gives this exception. The job's middleware and its outcome are the parent's."""
+    if CURRENT_JOB.get() is not _FORKED_BY[0]:
+        return
+    code = error.code if isinstance(error, SystemExit) else "".join(traceback.format_exception(error)).rstrip()
+    with contextlib.suppress(Exception):  # A stream is closed.
+        if not isinstance(code, int | None):
+            print(code, file=sys.stderr)
+        sys.stderr.flush()
+        sys.stdout.flush()
+    os._exit((code or 0) & 0xFF if isinstance(code, int | None) else 1)
+
+
+def _accept_exit(error: BaseException) -> None:
     if (job := CURRENT_JOB.get()) is not None and any(each.is_resumable() for each in job.attachments):
         raise Fail(
             "The task has exited with status 0 outside a step, which would skip its remaining steps and items. Call the"
