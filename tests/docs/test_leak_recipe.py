@@ -39,9 +39,7 @@ async def test_reports_show_the_leaking_line_and_its_growth(tmp_path: Path, exec
         async with EchoMQ(server.url) as app:
             for name in ("innocent", "leaky") * 100:
                 await app.task_by_name(name).aenqueue()
-        async with start_worker(
-            server.url, "--no-log-completed", app="shop:app", cwd=tmp_path, ECHOMQ_PROCESSES=""
-        ) as worker:
+        async with start_worker(server.url, "--no-log-completed", app="shop:app", cwd=tmp_path, POOLED="1") as worker:
             await worker.wait_for_output("CACHE.append", times=2)
             reports = [await worker.wait_for_output("KiB held by", times=times) for times in (1, 2)]
     first, second = (int(re.findall(r"\d+", report)[0]) for report in reports)

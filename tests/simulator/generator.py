@@ -237,11 +237,13 @@ def _choose_executors(plan: Plan, seed: int) -> Plan:
     """Have some `def` tasks name threads, chosen separately for each release, and give some workers task processes."""
     random = Random(f"executors {seed}")
     # The shares of worker time that a plan of contention expects need every slot to be usable.
-    in_threads = 1 if seed % 10 == 5 else random.choice((0, 0.5, 1))
-    plan.task_processes = in_threads < 1 and random.random() < 0.6
+    in_threads = 1 if seed % 10 == 5 else random.choices((0, 0.5, 1), (8, 11, 1))[0]
+    plan.task_processes = random.random() < 0.9
     for options in (*plan.tasks.values(), *(event.options for event in plan.events)):
         if SYNC in options and random.random() < in_threads:
             options["executor"] = "thread"
+        elif SYNC in options and plan.task_processes and random.random() < 0.15:
+            options["reuse_process"] = False
     return plan
 
 

@@ -444,6 +444,14 @@ def test_default_jobs_that_take_no_turns_are_noticed(monkeypatch: pytest.MonkeyP
     assert "default_jobs_have_their_process" in check(simulate(plan_default_jobs(task_processes=False)))
 
 
+def test_a_reused_process_is_noticed() -> None:
+    events = [Event(at, "enqueue", [Call(at, "a")]) for at in (1, 2)]
+    history = simulate(Plan(1, {"a": {SYNC: True, "reuse_process": False}}, events, workers=1, task_processes=True))
+    assert check(history) == {}
+    change(run(facts := Facts(history), 2), task_process=run(facts, 1).task_process)
+    assert "default_jobs_have_their_process" in check(history)
+
+
 def test_an_async_job_only_passes_a_released_job_that_cannot_have_the_worker_process() -> None:
     calls = [Call(1, "default", work=9), Call(2, "default"), Call(3, "async", outcomes=["snooze"])]
     events = [Event(at, "enqueue", [call]) for at, call in zip((0.5, 7, 7.002), calls, strict=True)]

@@ -97,8 +97,6 @@ class Interrupt:
         on_raise: Called just before the exception is raised.
         package: The top-level package of the task, which is not a library even if it is installed.
         is_committing: Returns whether a coroutine of the task is in a commit, which the thread's stack does not show.
-        spares_cleanup: Whether even a signal handler's request waits for an `except` clause, a `finally` block or the
-            exit of a `with` block in the application's code.
     """
 
     _tracer: FrameTracer  # Set on entry.
@@ -109,9 +107,7 @@ class Interrupt:
         on_raise: Callable[[], object] = _do_nothing,
         package: str = "",
         is_committing: Callable[[], object] = _do_nothing,
-        spares_cleanup: bool = False,  # noqa: FBT001, FBT002 - keywords are slower, and each job creates an instance
     ) -> None:
-        self._spares_cleanup = spares_cleanup
         self.deadline = deadline
         self.has_raised = False
         self._on_raise = on_raise
@@ -196,7 +192,8 @@ class Interrupt:
                 self._raise(stack)
 
     def _is_in_spared_cleanup(self) -> bool:
-        if not (self._spares_cleanup and can_read_bytecode()):
+        """Even a signal handler's request waits for the application's `except`, `finally` and `with` cleanup."""
+        if not can_read_bytecode():
             return False
         stack = _inside_job(stack_of(self._thread_id))
         return any(is_application(each, self._package) and site_of(each).region is not Region.BODY for each in stack)

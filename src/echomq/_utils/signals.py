@@ -7,6 +7,7 @@ inside `block_signals`, and the child calls `unblock_signals` once it is ready.
 import contextlib
 import math
 import signal
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
@@ -94,6 +95,39 @@ def handle_signals_on_loop(
                 if not IS_WINDOWS:
                     loop.remove_signal_handler(signum)
                 signal.signal(signum, previous or signal.SIG_DFL)
+
+
+_sigterm_callbacks: list[Callable[[], None]] = []
+_received_sigterms: list[None] = []
+
+
+@contextlib.contextmanager
+def stop_on_sigterm(stop: Callable[[], None], *, then_terminate: bool) -> Iterator[None]:
+    """If SIGTERM would kill the process, have it call `stop` instead. Does nothing outside the main thread.
+
+    Blocks may overlap. With `then_terminate`, the signal takes its effect when the last block ends.
+    """
+    is_free = signal.getsignal(signal.SIGTERM) in (signal.SIG_DFL, _handle_sigterm)
+    if not is_free or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    _sigterm_callbacks.append(stop)
+    signal.signal(signal.SIGTERM, _handle_sigterm)
+    try:
+        yield
+    finally:
+        _sigterm_callbacks.remove(stop)
+        if not _sigterm_callbacks and signal.getsignal(signal.SIGTERM) is _handle_sigterm:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            if _received_sigterms and then_terminate:
+                signal.raise_signal(signal.SIGTERM)
+            _received_sigterms.clear()
+
+
+def _handle_sigterm(*_: object) -> None:
+    _received_sigterms.append(None)
+    for stop in _sigterm_callbacks.copy():
+        stop()
 
 
 def select_unhandled(signums: Iterable[int]) -> list[int]:

@@ -41,7 +41,7 @@ class LogFormat(StrEnum):
 class RuntimeConfig:
     """The settings of `echomq worker`. The fields correspond to its flags.
 
-    `processes` is None for `auto`.
+    `preload` is None without either flag. Task processes are then forks of the application if that is safe.
     `variables` has the environment variable of each flag that was not passed, with the value that the command saw.
     The worker uses it to detect an application that sets such a variable too late, as with `load_dotenv()`.
 
@@ -53,9 +53,9 @@ class RuntimeConfig:
     queues: Mapping[str, int] | None = None
     strict_priority: bool = False
     options: WorkerOptions = field(default_factory=WorkerOptions)
-    processes: int | None = None
+    processes: int = 1
     single_process: bool = False
-    preload: bool = False
+    preload: bool | None = None
     burst: bool = False
     reload: bool = False
     max_jobs: int | None = None
@@ -73,8 +73,7 @@ class RuntimeConfig:
     variables: Mapping[str, str | None] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        if self.processes is not None:
-            check_number("--processes", self.processes, minimum=1, maximum=_MAX_PROCESSES)
+        check_number("--processes", self.processes, minimum=1, maximum=_MAX_PROCESSES)
         check_number("--max-draining", self.max_draining, maximum=_MAX_PROCESSES)
         to_ms("--drain-timeout", self.drain_timeout, minimum=1)
         to_ms("--health-stall", self.health_stall, minimum=_MIN_STALL_MS)
@@ -87,7 +86,7 @@ class RuntimeConfig:
             if limit is not None:
                 check_number(flag, limit, minimum=1)
         supervised = {
-            "--processes": self.processes not in (None, 1),
+            "--processes": self.processes > 1,
             "--preload": self.preload,
             "--reload": self.reload,
             "--max-memory": self.max_memory_bytes is not None,
@@ -144,14 +143,14 @@ def parse_shutdown_timeout(text: str) -> float | None:
         raise InvalidOptionError(error.name, text, expected, hint=error.hint) from None
 
 
-def parse_processes(text: str) -> int | None:
-    """Parse the value of `--processes`. Return None for `auto`.
+def parse_processes(text: str) -> int:
+    """Parse the value of `--processes`. `auto` is one process.
 
     Raises:
         InvalidOptionError: The value is neither an integer nor `auto`.
     """
     if text.strip().lower() == "auto":
-        return None
+        return 1
     try:
         return int(text)
     except ValueError:

@@ -83,7 +83,7 @@ _SLOW_START_S: Final = 300  # A replacement that takes longer may be waiting for
 
 
 class Supervisor:
-    """Keeps `config.processes` worker processes running, or one for `auto`.
+    """Keeps `config.processes` worker processes running.
 
     Args:
         config: The settings.
@@ -106,7 +106,7 @@ class Supervisor:
             raise ValidationError('--reload requires the "reload" extra. Install it with: pip install watchfiles')
         self._config = config
         self._launcher = launcher
-        self._starter = ProcessStarter(launcher, preload=config.preload)
+        self._starter = ProcessStarter(launcher, preload=bool(config.preload))
         self._announcement = contextlib.ExitStack()
         self._on_report = on_report
         self._render_metrics = render_metrics
@@ -117,7 +117,7 @@ class Supervisor:
         self._launching: set[int] = set()  # The numbers of the processes that wait for the fork server.
         # Shared memory with one row for each worker process, through which the processes share the job slots.
         self._siblings = SiblingTable.create(_MAX_SIBLING_ROWS, capped_queues=len(config.options.queue_concurrency))
-        self._siblings.record_kept(config.processes or 1)
+        self._siblings.record_kept(config.processes)
         # The timed-out jobs of exited processes, each with the live process that was asked to fail it, if any.
         self._timed_out: dict[TimedOutJob, ChildProcess | None] = {}
         self._control_id = SYSTEM_RANDOM.token_hex(8)
@@ -183,7 +183,7 @@ class Supervisor:
     async def _run_processes(self) -> None:
         """Run `_keep_running` for each process number, and make the periodic checks until all of those calls end."""
         async with contextlib.AsyncExitStack() as stack:
-            numbers = range(1, (self._config.processes or 1) + 1)
+            numbers = range(1, self._config.processes + 1)
             running = {await stack.enter_async_context(in_background(self._keep_running(each))) for each in numbers}
             while running:
                 done, running = await asyncio.wait(running, timeout=_POLL_INTERVAL_S)

@@ -84,8 +84,6 @@ class QueueFeatures:
         backend = LocalContextBackend(app, self.output, backoff, resources.lifespan_resources)
         self.attempts = AttemptFeatures(
             backend=backend,
-            # Tasks with `executor="process"` cannot use lifespans, so their backend has no resources.
-            process_backend=LocalContextBackend(app, self.output, backoff, LifespanResources()),
             processes=None if pool is None else PoolRunner(pool, resources, backend, progress),
             attach_workflow_node=attach_workflow_node,
             attach_limits=LimitChecker(queue, self.limiters, partial(accepts_by_name, shards=shard_count)).attach,

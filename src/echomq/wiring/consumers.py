@@ -162,7 +162,7 @@ class ConsumerFactory(Struct, frozen=True):
         )
         # These callbacks belong to objects that were created after `attached`, so they are connected last.
         attached.limiters.watch(limiters.advancer.trigger, consumer.fetcher.job_scheduled)
-        self.deadlocks.add_queue(app.ajobs(name), active, consumer.run_queue.demand)
+        self.deadlocks.add_queue(app.ajobs(name), active, consumer.run_queue.demand, consumer.executor)
         return consumer
 
 
@@ -171,6 +171,24 @@ def check_capped_queues(queues: Collection[str], options: WorkerOptions) -> None
     for queue in options.queue_concurrency:
         if queue not in queues:
             raise InvalidOptionError("queue_concurrency", queue, f"for a queue of this worker ({_join(queues)})")
+
+
+def check_no_process_tasks(app: EchoMQ, queues: Collection[str]) -> None:
+    """Reject a worker without task processes if a task of its queues cannot run anywhere else."""
+    tasks = [task.definition for task in app.registry]
+    if names := [task.name for task in tasks if task.requires_process and task.queue in queues]:
+        hint = f"These tasks only run in task processes: {_join(names)}."
+        raise InvalidOptionError("process_pool_size", 0, "at least 1", hint=hint)
+
+
+def has_process_jobs(app: EchoMQ, queues: Collection[str], options: WorkerOptions) -> bool:
+    """Return whether `echomq worker` expects jobs that run in task processes."""
+    local = {queue for lifespan in state_of(app).lifespans for queue in lifespan.queues}
+    return options.process_pool_size != 0 and any(
+        needs_task_process(task, is_pooled=queue not in local)
+        for queue, tasks in expected_tasks(app, queues).items()
+        for task in tasks
+    )
 
 
 def warn_about_caps(
@@ -189,7 +207,7 @@ def warn_about_caps(
         (in_processes, options.process_pool_size, "task process", "--process-pool-size"),
     ):
         total = sum(caps.get(queue, 0) for queue in users)
-        if size is not None and total >= size and (others := [queue for queue in users if queue not in caps]):
+        if size and total >= size and (others := [queue for queue in users if queue not in caps]):
             message = "--queue-concurrency keeps no %s free for %s. Lower it, or raise %s to at least %d."
             LOG.warning(message, resource, _join(others), flag, total + 1)
 

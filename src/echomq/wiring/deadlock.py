@@ -20,9 +20,13 @@ its last report is recent. Each report checks four kinds of slot:
 An awaited job that needs no such slot can still be stuck in its queue, behind jobs that need the process of a waiting
 job. The worker would claim and release those jobs forever, so the detector sends the awaited job to the front. If they
 keep going first even then, as jobs of other lanes can, the awaited job counts as needing that process itself.
+
+A worker that has been asked to stop starts no job at all. If no other worker could start the awaited job either, the
+detector releases the waiting job, so that the shutdown can end.
 """
 
 import asyncio
+import contextlib
 import hashlib
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
@@ -33,6 +37,7 @@ from echomq.app import EchoMQ
 from echomq.engine.session.results import diagnostics
 from echomq.engine.session.results.diagnostics import ResultWait
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.worker.execution.executor import Executor
 from echomq.engine.worker.execution.features import needs_task_process
 from echomq.engine.worker.execution.thread_turns import ThreadTurns
 from echomq.engine.worker.fetch.process_demand import ProcessDemand
@@ -62,8 +67,8 @@ from echomq.protocol.states import StoredState
 from echomq.protocol.workflows.records import NodeState
 from echomq.serialization.envelope import peek_task_name
 
-_NEEDS_SLOT: Final = (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BLOCKED, StoredState.ACTIVE)
-_SYNC_KINDS: Final = (TaskKind.THREAD, TaskKind.PROCESS)
+_UNCLAIMED: Final = (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BLOCKED)
+_NEEDS_SLOT: Final = (*_UNCLAIMED, StoredState.ACTIVE)
 _MAX_OVERTAKEN_S: Final = 3.0
 """How long other jobs may still be released in place of a job at the front. The worker may have claimed them before."""
 _LANE_WAITS: Final = "lane-waits"
@@ -85,6 +90,7 @@ class DeadlockDetector:
         pooled_queues: The queues whose tasks run in task processes if they name no executor.
         turns: The turns of the `def` jobs in this process, if any task needs them.
         siblings: The other worker processes that share these slots and task processes, if any.
+        is_stopping: Returns whether the worker has been asked to stop or to drain.
     """
 
     def __init__(
@@ -99,7 +105,10 @@ class DeadlockDetector:
         pooled_queues: Collection[str] = (),
         turns: ThreadTurns | None = None,
         siblings: Siblings | None = None,
+        is_stopping: Callable[[], bool],
     ) -> None:
+        self._is_stopping = is_stopping
+        self._executors: list[Executor] = []
         self._siblings = siblings
         self._fields = fields_by_queue(caps)
         self._share_timer: asyncio.TimerHandle | None = None
@@ -121,8 +130,9 @@ class DeadlockDetector:
         self._queues: dict[str, tuple[AsyncJobs, list[ActiveJobSet]]] = {}
         self._demands: dict[str, list[ProcessDemand]] = {}
 
-    def add_queue(self, jobs: AsyncJobs, active: ActiveJobSet, demand: ProcessDemand) -> None:
-        """Register the claimed jobs of a consumer, and its need for processes."""
+    def add_queue(self, jobs: AsyncJobs, active: ActiveJobSet, demand: ProcessDemand, executor: Executor) -> None:
+        """Register the claimed jobs of a consumer, its need for processes and its executor."""
+        self._executors.append(executor)
         self._demands.setdefault(jobs.queue, []).append(demand)
         self._queues.setdefault(jobs.queue, (jobs, []))[1].append(active)
 
@@ -147,6 +157,10 @@ class DeadlockDetector:
         # A job of a queue that this worker does not consume needs none of this worker's slots.
         if queue not in self._queues:
             return
+        if self._is_stopping() and await self._has_no_worker(wait):
+            for executor in [each for each in self._executors if job in each.running]:
+                executor.release_now(job, "the worker is stopping, and no other worker can start the awaited job")
+            return
         job.last_wait = SYSTEM_CLOCK.monotonic(), wait.deadline
         is_behind_pool = await self._check_processes(job, wait)
         self._share_waits()
@@ -164,6 +178,17 @@ class DeadlockDetector:
             job.last_wait = None  # Stop counting as waiting, so that only this one job gives up.
             self._share_waits()
             raise DeadlockError(str(job_id), resource)
+
+    async def _has_no_worker(self, wait: ResultWait) -> bool:
+        """Return whether an awaited job has yet to start in one of this worker's queues, and all its workers stop."""
+        with contextlib.suppress(*diagnostics.LOOKUP_ERRORS):
+            awaited = await _find_awaited_jobs(self._app, wait.queue, wait.job_id)
+            for queue, job_id in [each for each in awaited if each[0] in self._queues][:_MAX_CHECKED_NODES]:
+                if await self._queues[queue][0].get_state(job_id) in _UNCLAIMED:
+                    workers = await self._app.ainspector().workers(queue)
+                    if all(worker.state in ("stopping", "draining") for worker in workers):
+                        return True
+        return False
 
     async def _check_processes(self, job: ActiveJob, wait: ResultWait) -> bool:
         """Help the awaited jobs to start, if `job` or a job that depends on it holds a turn or a task process.
@@ -189,7 +214,7 @@ class DeadlockDetector:
             if (task := self._task_of(row)) is None:
                 continue
             needs_process = self._needs_process(task, queue)
-            if turns is not None and held and task.kind in _SYNC_KINDS and not needs_process:
+            if turns is not None and held and task.kind is TaskKind.SYNC and not needs_process:
                 if not all(turns.groups_of(task, queue) & other for other in held):
                     is_kept_out = True
                     continue

@@ -30,7 +30,6 @@ from echomq._utils.event_loop import new_event_loop
 from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.engine.tasks.context import Context
-from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.retry import Fail, Retry
 from echomq.engine.worker.attempt.state import Event
@@ -93,8 +92,7 @@ def run_in_foreground(app: EchoMQ, record: JobRecord, on_output: OnOutput) -> It
         job.max_attempts = job.max_attempts or WorkerOptions().max_attempts
         job.timeout_ms = None  # A debugger can take any time.
         invoker = resolver.invokers[job.task_name]
-        visible = LifespanResources() if invoker.kind is TaskKind.PROCESS else resources
-        backend = _MemoryBackend(app, keys, journal, visible, on_output)
+        backend = _MemoryBackend(app, keys, journal, resources, on_output)
         call = _Call(job, invoker, MiddlewareChain(state_of(app).middleware), backend)
         if invoker.is_async:
             outcome = runner.run(call.arun(), context=variables)

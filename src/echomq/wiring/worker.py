@@ -1,6 +1,6 @@
 """The `Worker` class, which assembles the parts of a worker, runs them and shuts them down.
 
-`Worker.arun` is the outline. It opens the lifespans and the thread and process pools, declares the application's
+`Worker._run` is the outline. It opens the lifespans and the thread and process pools, declares the application's
 schedules and limits on the server, starts the background services, and runs the consumers until a shutdown. An exit
 stack then closes everything in reverse order.
 
@@ -36,6 +36,7 @@ from echomq._utils.signals import (
     handle_signals_on_loop,
     respect_nohup,
     select_unhandled,
+    stop_on_sigterm,
 )
 from echomq._utils.text import pluralize
 from echomq._utils.validation import check_flag, check_number, check_type
@@ -90,6 +91,7 @@ from echomq.protocol.scripts import preload_sources
 from echomq.wiring.consumers import (
     ConsumerFactory,
     check_capped_queues,
+    check_no_process_tasks,
     consumed_keys,
     expected_tasks,
     group_name,
@@ -122,6 +124,7 @@ class Supervision(Struct, frozen=True):
             have requested for them, such as a pause.
         on_control: Called with each new desired state, from any thread.
         code: The files that task processes have to find unchanged. None if the processes inherit the application.
+        environ: The environment variables from before the import.
     """
 
     table: JobTable
@@ -135,6 +138,7 @@ class Supervision(Struct, frozen=True):
     on_control: Callable[[DesiredState], None]
     isolation: Isolation
     code: CodeFiles | None = None
+    environ: Mapping[str, str] | None = None
     scaling: ScalingOptions = ScalingOptions()
 
 
@@ -211,7 +215,7 @@ class Worker:
         self._supervision: Supervision | None = None  # Set by the subclass that `echomq worker` runs.
         self._ends_process = False  # Set by that subclass.
         self._prefers_task_processes = False  # Set by that subclass. Applies to the tasks that name no executor.
-        self._siblings: Siblings | None = None  # Set by that subclass, and by the simulator, which has no supervisor.
+        self._siblings: Siblings | None = None  # Set by that subclass with `--processes`, and by the simulator.
         self._readiness_error: str | None = None  # Set by the owner of a `ManagedWorker`.
         self._raw_invoker: RawInvoker | None = None
         self._shutdown_callbacks: list[Callable[[ShutdownPhase], None]] = []
@@ -330,7 +334,8 @@ class Worker:
         """Process jobs until `stop` is called. A stopped worker can be run again.
 
         Connection failures and transient server errors are retried. If this call is interrupted or a fatal error
-        occurs, the worker releases its jobs immediately before the exception propagates.
+        occurs, the worker releases its jobs immediately before the exception propagates. In the main thread, SIGTERM
+        stops the worker gracefully, unless the program has a handler for it.
 
         Args:
             ctrl_c_raises: Whether Ctrl-C raises `KeyboardInterrupt` in this process. If so, a `KeyboardInterrupt` in
@@ -348,10 +353,21 @@ class Worker:
                 from the server's. If the count changes while the worker runs, it shuts down gracefully first.
             EchoMQError: A fatal error occurred, such as `HandshakeError` or `ClosedError`.
         """
-        return run_coroutine(self.arun(ctrl_c_raises=ctrl_c_raises), "run")
+        with stop_on_sigterm(self._stop_gracefully, then_terminate=False):
+            return run_coroutine(self.arun(ctrl_c_raises=ctrl_c_raises), "run")
 
     async def arun(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
-        """Asynchronous version of `run`. Async tasks run on the caller's event loop."""
+        """Asynchronous version of `run`. Async tasks run on the caller's event loop.
+
+        The program may have other work than this worker, so SIGTERM ends the process once the worker has stopped.
+        """
+        with stop_on_sigterm(self._stop_gracefully, then_terminate=True):
+            return await self._run(ctrl_c_raises=ctrl_c_raises)
+
+    def _stop_gracefully(self) -> None:
+        self.shut_down(ShutdownPhase.GRACEFUL)
+
+    async def _run(self, *, ctrl_c_raises: bool) -> ShutdownReport:
         if self._loop is not None:
             raise already_running_error(self._name)
         self._loop = asyncio.get_running_loop()
@@ -366,6 +382,8 @@ class Worker:
                 _check_tasks(self._app, checks_imports=self._use_subprocesses and self._supervision is None)
             weights = self._weights or queue_weights(sorted(self._state.registry.queues))
             check_capped_queues(weights, self._options)
+            if self._options.process_pool_size == 0 and self._use_subprocesses and self._raw_invoker is None:
+                check_no_process_tasks(self._app, weights)
             export_process_index()
             _warn_about_inherited_context()
             async with contextlib.AsyncExitStack() as stack:
@@ -505,7 +523,6 @@ class Worker:
         enable_loggers()
         middleware = self._state.middleware if self._raw_invoker is None else MiddlewareStack()
         await stack.enter_async_context(queue_records(middleware.cleanups()))
-        early_middleware, imported = middleware.origins(*TASK_PROCESS_HOOKS), {"", *sys.modules}
         started_at = SYSTEM_CLOCK.monotonic()
         process_hooks = ProcessHooks(middleware)
         await stack.enter_async_context(process_hooks)
@@ -516,14 +533,6 @@ class Worker:
         if self._prefers_task_processes and not self._lifespan_queues.isdisjoint(queues):
             self._task_process_bytes = measure_own_size()  # A task process lacks the model of such a lifespan.
         await enter_lifespans(lifespan_resources, set(queues), stack, check=self._check_patches)
-        # A task process enters no lifespans for a task with `executor="process"`, so it lacks any middleware that was
-        # added during the startup above. The exception is middleware from a module that was first imported during the
-        # startup, because a task process can import that module too.
-        late_middleware = [
-            name
-            for name, module in middleware.origins(*TASK_PROCESS_HOOKS).items()
-            if name not in early_middleware and module in imported
-        ]
         finish_logging_setup()
         threads = ThreadPool(options.concurrency, "echomq-job", connections=process_hooks)
         stack.callback(threads.close)
@@ -539,6 +548,7 @@ class Worker:
             on_directory_lost=None if self._supervision is None else self._supervision.on_directory_lost,
             job_table=None if self._supervision is None else self._supervision.table,
             code=None if self._supervision is None else self._supervision.code,
+            environ=None if self._supervision is None else self._supervision.environ,
             setup_s=setup_s + lifespan_resources.shared_setup_s,
             max_jobs=options.max_jobs_per_child,
             options=scaling._replace(is_size_chosen=options.process_pool_size is not None),
@@ -547,14 +557,12 @@ class Worker:
         stack.push_async_callback(processes.stop_idle)
         self._pool = processes if self._use_subprocesses else None
         turns = None
-        if self._raw_invoker is None and any(task.definition.is_exclusive for task in app.registry):
+        exclusive = [task.definition for task in app.registry if task.definition.is_exclusive]
+        if self._raw_invoker is None and any(self._pool is None or not task.requires_process for task in exclusive):
             stack.callback((turns := ThreadTurns(self._shared_caps)).close)
         is_main_thread = threading.current_thread() is threading.main_thread()  # No other thread receives Ctrl-C.
         return WorkerResources(
-            resolver=self._raw_invoker
-            or TaskResolver(
-                app.registry, lifespan_resources, late_middleware=late_middleware if self._use_subprocesses else ()
-            ),
+            resolver=self._raw_invoker or TaskResolver(app.registry, lifespan_resources),
             options=options,
             threads=threads,
             server_clock=self._state.session.server_clock,
@@ -565,6 +573,7 @@ class Worker:
             metrics=self._metrics,
             hook_threads=hook_threads,
             callback_threads=callback_threads,
+            lifespans_s=lifespan_resources.shared_setup_s if self._supervision or self._lifespans is None else None,
             pooled_queues=frozenset(queues if self._prefers_task_processes else ()) - self._lifespan_queues,
             turns=turns,
             isolation=Isolation() if self._supervision is None else self._supervision.isolation,
@@ -600,15 +609,15 @@ class Worker:
 
     async def _start_task_processes(self, resources: WorkerResources, weights: Mapping[str, int]) -> None:
         """Under `echomq worker`, start the first task process and wait for it to import the application."""
-        if self._supervision is None or self._siblings is None or self._pool is None or self.is_stopping:
+        if self._supervision is None or self._pool is None or self.is_stopping:
             return
         options, middleware = self._options, resources.middleware.origins(*TASK_PROCESS_HOOKS)
         defaults = RetryDefaults(options.max_attempts, options.retry_backoff)
         tasks = [task.definition for task in self._app.registry if task.definition.queue in weights]
         tasks = [task for task in tasks if task.name not in self._state.registry.possibly_unused]
         loads = [
-            LoadRequest.for_task(task, defaults, middleware, resources.lifespan_resources.shared_setup_s)
-            for task in sorted(tasks, key=lambda task: task.is_exclusive)  # Tasks that have no fallback come first.
+            LoadRequest.for_task(task, defaults, middleware, resources.lifespans_s)
+            for task in sorted(tasks, key=lambda task: not task.requires_process)
             if needs_task_process(task, is_pooled=task.queue in resources.pooled_queues)
         ]
         self._starting_pool = self._pool
@@ -624,13 +633,12 @@ class Worker:
         """Warn once, now or when it first matters, if the tasks that name no executor cannot fill the slots."""
         if resources.turns is None or (self._siblings is not None and self._siblings.number > 1):
             return
-        queues = {task.definition.queue for task in self._app.registry if task.definition.is_exclusive} & set(weights)
+        tasks = [task.definition for task in self._app.registry]
+        queues = {task.queue for task in tasks if task.is_exclusive and not task.requires_process} & set(weights)
         queues = queues.difference(*self._shared_caps)  # A lifespan has chosen their concurrency.
-        count, reason = 1, "no task process can run them"
-        if self._siblings is not None and not self._prefers_task_processes:
-            count, reason = self._siblings.kept, f"the worker has --processes {self._siblings.kept}"
-        elif self._pool is None or not self._prefers_task_processes:
-            reason = "this worker runs them in its own process"
+        count, reason = self._siblings.kept if self._siblings else 1, "no task process can run them"
+        if self._pool is None or not self._prefers_task_processes:
+            reason = "this worker has no task processes for them"
         elif local := sorted(queues - resources.pooled_queues):
             reason = f"the lifespan of queue {local[0]} has no `concurrency`"
         elif self._pool.can_run_exclusive and queues and self._pool_size < self.concurrency:
@@ -682,6 +690,7 @@ class Worker:
             pooled_queues=resources.pooled_queues,
             turns=resources.turns,
             siblings=self._siblings,
+            is_stopping=lambda: self.is_stopping and not self._is_recycled,
         )
         warn_about_caps(app, weights, options, resources.pooled_queues)
         self._check_exclusive_tasks(resources, weights)
@@ -818,6 +827,7 @@ class Worker:
             readiness_error=lambda: self._readiness_error or (None if consumers is None else consumers.write_error()),
             job_table=None if self._supervision is None else self._supervision.table,
             outbox=relays,
+            forks=None if self._supervision is None else self._supervision.fork_server,
         )
         supervision = self._supervision
         status.control = ReportedControl(run.id, self._initial_state) if supervision is None else supervision.control

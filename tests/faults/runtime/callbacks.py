@@ -242,11 +242,6 @@ def failing_batch(items: list[BatchItem[str]]) -> None:
     raise ValueError
 
 
-@app.task(executor="process", retry_strategy=strategy("strategy after a crash"))
-def crashing() -> None:
-    os._exit(1)
-
-
 @app.task(executor="process")
 def retried(ctx: Context, name: str) -> None:
     ctx.record_retry(ShownError(name), delay=1)
@@ -276,7 +271,6 @@ def cancelled(_name: str) -> JobHandle[int]:
 CASES: dict[str, Callable[[str], JobHandle[Any]]] = {
     "decode": lambda name: ping.enqueue([Registered(name)]),
     "decode for a batch": lambda name: batch.enqueue(Registered(name)),
-    "decode for on_success": process.enqueue,
     "__post_init__": lambda name: checked.enqueue([Checked(name)]),
     "default factory": lambda _: producer.task_by_name("defaulted").options(max_attempts=1).enqueue({}),
     "validator": lambda name: validated.enqueue(Model(name=name)),
@@ -292,7 +286,6 @@ CASES: dict[str, Callable[[str], JobHandle[Any]]] = {
     },
     "strategy of a coroutine": lambda _: failing.enqueue(),
     "strategy of a batch": failing_batch.enqueue,
-    "strategy after a crash": lambda _: crashing.enqueue(),
     "around": lambda name: ping.options(headers={"hook": name}).enqueue(),
     "on_success": lambda name: ping.options(headers={"hook": name}).enqueue(),
     "after_hooks": lambda name: ping.options(headers={"hook": name}).enqueue(),

@@ -9,6 +9,7 @@ from echomq import EchoMQ
 
 app = EchoMQ()
 ORDERS = Counter("shop_orders", "Orders.")
+Counter("shop_imports", "Imports.").inc()
 AMOUNTS = Histogram("shop_amounts", "Amounts.", buckets=[10])
 LATEST = Gauge("shop_latest", "The latest amount.")
 LARGEST = Gauge("shop_largest", "The largest amount.", multiprocess_mode="max")

@@ -11,6 +11,7 @@ from pathlib import Path
 from echomq import Context, EchoMQ, Fail, Retry, Snooze
 from echomq.engine.worker.ack.acker import Acker
 from echomq.tasks import BatchItem
+from tests.faults.runtime.pinning import pin_default_jobs
 
 app = EchoMQ()
 
@@ -190,3 +191,6 @@ def import_pages(ctx: Context, how: str) -> int:
             os.write(1, f"page {page}\n".encode())
             crash(how) if how else time.sleep(3600)
     return first
+
+
+pin_default_jobs(app)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from echomq import Context, EchoMQ, Fail, Secret
 from echomq.tasks import BatchItem
+from tests.faults.runtime.pinning import pin_default_jobs
 
 app = EchoMQ()
 
@@ -105,3 +106,6 @@ def quote(ctx: Context, code: Secret[str], text: str, *, fails: bool) -> list[ob
     if fails:
         raise ValueError(f"{code} {text}") from KeyError(code)
     return [code, text]
+
+
+pin_default_jobs(app)

@@ -5,6 +5,7 @@ import os
 import psutil
 
 from echomq import EchoMQ
+from tests.faults.runtime.pinning import pin_default_jobs
 
 app = EchoMQ()
 
@@ -37,3 +38,6 @@ def export_in_process(mib: int) -> tuple[int, int]:
     before = _describe_process()
     _export(mib)
     return before
+
+
+pin_default_jobs(app)

@@ -79,10 +79,18 @@ async def start_worker(
 ) -> AsyncIterator[WorkerCommand]:
     """Start `echomq worker`, optionally under a `wrapper` command. Kills it and its children on exit.
 
-    All jobs but those with `executor="process"` run in one worker process, which the test can follow. For the
-    command's own defaults, use `start_default_worker`.
+    All jobs but those with `executor="process"` run in one worker process, which the test can follow. An application
+    that has such tasks calls `pin_default_jobs` for that. With `POOLED="1"`, the default jobs get one task process.
+    For the command's own defaults, use `start_default_worker`.
     """
-    inherited = {**environ_without_settings(), "ECHOMQ_PROCESSES": "1"}
+    is_pooled = bool(environ.get("POOLED"))
+    source = cwd / f"{app.partition(':')[0].replace('.', '/')}.py"
+    has_process_tasks = source.is_file() and re.search(rb"[\"']process[\"']", source.read_bytes())
+    inherited = environ_without_settings() | {
+        "ECHOMQ_URL": url,
+        "ECHOMQ_PROCESS_POOL_SIZE": "1" if is_pooled or has_process_tasks else "0",  # Each takes time to start.
+        "PINS_DEFAULT_JOBS": "" if is_pooled else "1",
+    }
     process = await asyncio.create_subprocess_exec(
         *wrapper,
         python,
@@ -92,7 +100,7 @@ async def start_worker(
         app,
         *arguments,
         cwd=cwd,
-        env={**inherited, "ECHOMQ_URL": url, "ECHOMQ_PROCESS_POOL_SIZE": "1", **environ},  # Each takes time to start.
+        env=inherited | environ,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
@@ -113,14 +121,14 @@ def start_default_worker(
     url: str, *arguments: str, **options: Any
 ) -> contextlib.AbstractAsyncContextManager[WorkerCommand]:
     """Like `start_worker`, but with a pool of task processes that runs the `def` tasks."""
-    return start_worker(url, *arguments, **{"ECHOMQ_PROCESSES": "", "ECHOMQ_PROCESS_POOL_SIZE": "", **options})
+    return start_worker(url, *arguments, **{"POOLED": "1", "ECHOMQ_PROCESS_POOL_SIZE": "", **options})
 
 
 def start_signalled_worker(
-    server: RealServer, *arguments: str, wrapper: tuple[str, ...] = ()
+    server: RealServer, *arguments: str, **options: Any
 ) -> contextlib.AbstractAsyncContextManager[WorkerCommand]:
     """Start a worker for the `signalled` module, with Python's default buffering."""
-    return start_worker(server.url, *arguments, app=SIGNALLED, wrapper=wrapper, PYTHONUNBUFFERED="", SIGNAL_WAIT="3600")
+    return start_worker(server.url, *arguments, app=SIGNALLED, PYTHONUNBUFFERED="", SIGNAL_WAIT="3600", **options)
 
 
 def pid_in(line: str) -> int:

@@ -13,6 +13,7 @@ from pathlib import Path
 from echomq import Context, EchoMQ, JobTimeoutError, Middleware
 from echomq.engine.session.results import diagnostics
 from echomq.tasks import BatchItem
+from tests.faults.runtime.pinning import pin_default_jobs
 
 diagnostics.DEADLOCK_CHECK_INTERVAL_S = float(os.environ.get("DEADLOCK_CHECK_INTERVAL", "5"))  # type: ignore[misc]
 
@@ -212,3 +213,6 @@ def crash_in_batch(items: list[BatchItem[str, int]]) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
     for item in items:
         item.complete(len(items))
+
+
+pin_default_jobs(app)

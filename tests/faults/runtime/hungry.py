@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from echomq import BatchItem, EchoMQ
+from tests.faults.runtime.pinning import pin_default_jobs
 
 MIB = 2**20
 
@@ -21,7 +22,7 @@ def emit(event: str) -> None:
     os.write(1, f"{event} {os.getpid()}\n".encode())
 
 
-@app.lifespan
+@app.lifespan(queues=os.environ.get("MODEL_QUEUES", "").split() or None)
 def load_model() -> Iterator[None]:
     """The load lasts while the file `HOLD` exists. With `DEVICE`, it fails while another process has that file."""
     emit("loading")
@@ -68,3 +69,6 @@ def use_in_batch(items: list[BatchItem[int]], /) -> None:
 @app.task(timeout=0.1, hard_timeout=0.2, max_attempts=1)
 def block() -> None:
     time.sleep(3600)
+
+
+pin_default_jobs(app)

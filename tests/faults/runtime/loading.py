@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from echomq import EchoMQ
+from tests.faults.runtime.pinning import pin_default_jobs
 
 app = EchoMQ()
 
@@ -40,3 +41,6 @@ def hold(gate: str) -> None:
     show_index("task")
     while not Path(gate).exists():
         time.sleep(0.01)
+
+
+pin_default_jobs(app)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from echomq import EchoMQ, Secret
+from tests.faults.runtime.pinning import pin_default_jobs
 
 FORMAT = "APP %(levelname)s %(name)s %(message)s"
 CONSOLE: dict[str, Any] = {
@@ -96,3 +97,6 @@ def process(order: int) -> None:
 @app.task(name="coroutine", max_attempts=2, backoff=0)
 async def coroutine(order: int) -> None:
     charge_card(order)
+
+
+pin_default_jobs(app)

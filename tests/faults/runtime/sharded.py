@@ -5,6 +5,7 @@ import os
 import time
 
 from echomq import Context, EchoMQ
+from tests.faults.runtime.pinning import pin_default_jobs
 
 SHARDS = {"first": 192, "second": int(os.environ.get("SHARDS", "96"))}
 
@@ -24,3 +25,6 @@ def hold_gil(ctx: Context, seconds: int) -> int:
 
 @app.task(executor="process")
 def in_process() -> None: ...
+
+
+pin_default_jobs(app)

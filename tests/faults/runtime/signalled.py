@@ -12,6 +12,7 @@ from pathlib import Path
 
 from echomq import BatchItem, Context, EchoMQ, Fail, Retry
 from echomq.engine.worker.execution import programs
+from tests.faults.runtime.pinning import pin_default_jobs
 
 if "SIGNAL_WAIT" in os.environ:  # On a busy machine, signalling the whole tree can take any amount of time.
     vars(programs).update(dict.fromkeys(["_SHORT_WAIT_S", "_LONG_WAIT_S"], float(os.environ["SIGNAL_WAIT"])))
@@ -181,3 +182,6 @@ def fail_at_gate(ctx: Context, gate: str) -> None:
     announce(ctx)
     wait_for_gate(gate)
     raise RuntimeError("a failure of its own")
+
+
+pin_default_jobs(app)

@@ -55,7 +55,9 @@ class Project:
         (self.folder / "pulled.py").write_text(text)
 
     @contextlib.asynccontextmanager
-    async def start(self, *flags: str) -> AsyncIterator[WorkerCommand]:
+    async def start(self, *flags: str, may_fork: bool = False) -> AsyncIterator[WorkerCommand]:
+        """By default, each task process imports the files. `test_fork_check.py` covers forks, which need not."""
+        flags += () if may_fork else ("--no-preload",)
         async with start_default_worker(
             self.url, *flags, app="pulled:app", cwd=self.folder, PYTHONDONTWRITEBYTECODE="1"
         ) as worker:
@@ -166,11 +168,12 @@ async def test_files_that_are_rewritten_or_generated_are_no_change(project: Proj
         assert count(worker.log, CHANGED) == 0
 
 
-async def test_module_that_only_a_task_imports_counts_too(project: Project) -> None:
+@pytest.mark.parametrize("may_fork", [False, True])
+async def test_module_that_only_a_task_imports_counts_too(project: Project, *, may_fork: bool) -> None:
     project.write("one")
     (report := project.folder / "report.py").write_text("RELEASE = 'one'")
     os.utime(report, (0, 0))
-    async with project.start() as worker:
+    async with project.start(may_fork=may_fork) as worker:
         first = await project.run(module="report")
         report.write_text("RELEASE = 'two'")
         async with asyncio.timeout(WAIT_TIMEOUT_S):

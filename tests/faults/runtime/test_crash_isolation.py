@@ -43,7 +43,7 @@ def hold(tmp_path: Path) -> Path:
 
 
 def run_worker(server: RealServer, *arguments: str, **environ: Any) -> AbstractAsyncContextManager[WorkerCommand]:
-    environ = {"ECHOMQ_PROCESSES": "", "ECHOMQ_PROCESS_POOL_SIZE": "", **environ}
+    environ = {"POOLED": "1", "ECHOMQ_PROCESS_POOL_SIZE": "", **environ}
     return start_worker(server.url, *arguments, app=f"{MODULE}:app", **environ)
 
 

@@ -22,7 +22,7 @@ OPEN = "/"  # A gate that exists.
 
 
 def start(server: RealServer, *flags: str, **environ: Any) -> AbstractAsyncContextManager[WorkerCommand]:
-    environ = {"ECHOMQ_PROCESSES": "", "ECHOMQ_PROCESS_POOL_SIZE": "", "ECHOMQ_QUEUES": "default", **environ}
+    environ = {"POOLED": "1", "ECHOMQ_PROCESS_POOL_SIZE": "", "ECHOMQ_QUEUES": "default", **environ}
     return start_worker(server.url, *flags, app="tests.faults.runtime.unsafe:app", **environ)
 
 
@@ -38,7 +38,7 @@ def count_warnings(worker: WorkerCommand) -> int:
     return sum('executor="thread"' in line and "WARNING" in line for line in worker.log)
 
 
-@pytest.mark.parametrize("flags", [(), pytest.param(("--processes=1",), marks=pytest.mark.extended)])
+@pytest.mark.parametrize("flags", [(), pytest.param(("--process-pool-size=0",), marks=pytest.mark.extended)])
 async def test_each_chart_has_its_own_title(server: RealServer, unsafe: ModuleType, flags: tuple[str, ...]) -> None:
     pytest.importorskip("matplotlib")
     customers = [f"customer {number}" for number in range(30)]
@@ -140,7 +140,7 @@ async def test_model_is_loaded_once_and_admits_its_concurrency(
 async def test_fixed_processes_run_one_job_each_and_leave_the_rest_to_the_free_one(
     server: RealServer, unsafe: ModuleType, gate: Path
 ) -> None:
-    async with start(server, "--processes=2", "--poll-interval=600") as worker:
+    async with start(server, "--processes=2", "--process-pool-size=0", "--poll-interval=600") as worker:
         await worker.wait_for_log(") started", times=2)
         held = await unsafe.wait.aenqueue(str(gate))
         busy = pid_in(await worker.wait_for_output("began"))

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 APP = "tests.faults.runtime.stuck:app"
 JSON_LOGS = ("--log-format", "json")
-POOL = ("--processes", "auto", "--process-pool-size", "2")
+POOL = ("--process-pool-size", "2")
 LONG_TIMEOUTS = ("--shutdown-timeout", "3600", "--lease", "300")
 
 

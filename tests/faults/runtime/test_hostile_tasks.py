@@ -264,7 +264,7 @@ async def test_deadlock_fails_one_parent_and_lets_the_others_finish(
 async def test_children_overtake_the_parents_that_wait_for_a_full_pool(server: RealServer, tasks: ModuleType) -> None:
     parents = await tasks.default_parent.aenqueue_many([("async",), ("thread",)] * 2)
     flags = ("--queues", "family", "--process-pool-size", "2")
-    async with run_worker(server, *flags, DEADLOCK_CHECK_INTERVAL="0.5", ECHOMQ_PROCESSES=""):
+    async with run_worker(server, *flags, DEADLOCK_CHECK_INTERVAL="0.5", POOLED="1"):
         assert [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in parents] == ["pong"] * 4
 
 
@@ -293,7 +293,7 @@ async def test_task_process_imports_the_application_before_the_task(server: Real
         "import base\nbase.ready = True\nimport jobs\njobs.job.enqueue()\napp = base.app\n"
     )
     server.execute("FLUSHALL")
-    async with start_worker(server.url, app="boot:app", cwd=tmp_path) as worker:
+    async with start_worker(server.url, app="boot:app", cwd=tmp_path, POOLED="1") as worker:
         assert "Job completed" in await worker.wait_for_log("task=job")
 
 

@@ -42,7 +42,7 @@ class TestProcessIndex:
         async with start_worker(server.url, *flags, app=APP, SHOWS_IMPORT="1", ECHOMQ_PROCESS_INDEX="7") as command:
             await command.wait_for_log(") started", times=2)
             first = indexes(command, "lifespan")
-            assert sorted(first.values()) == [0, 1]
+            assert sorted(first.values()) == [0, 0, 1, 1]  # Each worker process comes before its task process.
             assert "--preload" in flags or first.items() <= indexes(command, "import").items()
 
             jobs = [await loading.hold.aenqueue(str(gate)) for _ in range(2)]
@@ -52,8 +52,8 @@ class TestProcessIndex:
             await asyncio.gather(*(job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs))
 
             os.kill(max(first, key=first.__getitem__), signal.SIGTERM)
-            await command.wait_for_output("lifespan ", times=3)
-            assert sorted(indexes(command, "lifespan").values()) == [0, 1, 1]
+            await command.wait_for_output("lifespan ", times=6)
+            assert sorted(indexes(command, "lifespan").values()) == [0, 0, 1, 1, 1, 1]
 
     @pytest.mark.parametrize("command", ["worker {app} --single-process --burst", "job debug {job} --yes --app {app}"])
     async def test_is_zero_without_a_supervisor(self, loading: ModuleType, command: str) -> None:

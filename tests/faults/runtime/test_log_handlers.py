@@ -25,7 +25,7 @@ async def deploy(
 ) -> AsyncIterator[tuple[EchoMQ, WorkerCommand]]:
     server.execute("FLUSHALL")
     target = "tests.faults.runtime.alerting:app"
-    environ |= {"GATE": str(gate), "HANDLERS": handlers, "ECHOMQ_PROCESSES": ""}
+    environ |= {"GATE": str(gate), "HANDLERS": handlers, "POOLED": "1"}
     async with EchoMQ(server.url) as app, start_worker(server.url, *flags, app=target, **environ) as worker:
         yield app, worker
 

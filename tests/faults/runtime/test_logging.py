@@ -20,7 +20,7 @@ async def fail_jobs(
 ) -> tuple[list[str], list[str]]:
     """Run one job per task until it is dead, and return the job ids and the log."""
     server.execute("FLUSHALL")
-    environ["ECHOMQ_PROCESSES"] = ""
+    environ["POOLED"] = "1"
     async with EchoMQ(server.url) as app:
         payloads = [
             json.dumps({"task": task, "args": {"order": PIN if task == "secret" else order}}).encode()

@@ -104,7 +104,7 @@ async def test_task_processes_that_compute_are_limited_by_the_affinity_mask(proj
         app="placed:app",
         cwd=project.folder,
         wrapper=("taskset", "-c", str(min(allowed_cpus()))),
-        ECHOMQ_PROCESSES="",
+        POOLED="1",
         ECHOMQ_PROCESS_POOL_SIZE="",
     ) as worker:
         await project.greet.aenqueue_many([("slow",)] * 2)

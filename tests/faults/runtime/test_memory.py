@@ -107,7 +107,8 @@ class TestKills:
     async def test_jobs_that_only_fit_one_at_a_time_complete(self, container: Container, processes: int | str) -> None:
         jobs = await container.tasks.use.aenqueue_many([(300, 1)] * 4)
         limit = 650 if processes == 4 else 550
-        async with container.start(f"--processes={processes}", "--process-pool-size=2", enforced=limit):
+        pooled = "1" if processes == "auto" else ""
+        async with container.start(f"--processes={processes}", "--process-pool-size=2", enforced=limit, POOLED=pooled):
             await complete(jobs)
         assert container.limit.killed
 
@@ -117,7 +118,7 @@ class TestKills:
         jobs = await task.aenqueue_many([(150, 1)] * 3)
         too_large = await task.aenqueue(380, 0, str(container.gate))
         flags = "--queues=video", "--process-pool-size=2", "--max-crashes=1"
-        async with container.start(*flags, enforced=model + 400, MODEL=str(model)):
+        async with container.start(*flags, enforced=model + 400, MODEL=str(model), MODEL_QUEUES="video"):
             await complete(jobs)
             assert "SIGKILL" in await failure_of(too_large)
 
@@ -179,7 +180,7 @@ class TestKills:
 
     async def test_suspect_does_not_run_while_two_processes_hold_the_model(self, container: Container) -> None:
         flags = "--queues=video", "--process-pool-size=1", "--max-crashes=1", "--preload"  # Forks are ready sooner.
-        async with container.start(*flags) as worker:
+        async with container.start(*flags, MODEL_QUEUES="video") as worker:
             suspect = await container.tasks.use_in_process.aenqueue(1, 0, str(container.gate))
             task_process = pid_in(await worker.wait_for_output("began"))
             [old] = children_of(worker.pid)
@@ -292,7 +293,9 @@ class TestNewRelease:
 
     async def test_process_job_waits_while_the_files_of_the_new_release_are_broken(self, container: Container) -> None:
         broken, task = container.root / "broken", container.tasks.use_in_process.options(max_attempts=1)
-        async with container.start("--queues=video", "--max-jobs-per-child=1", BROKEN=str(broken)) as worker:
+        async with container.start(
+            "--queues=video", "--max-jobs-per-child=1", "--no-preload", BROKEN=str(broken)
+        ) as worker:
             await worker.wait_for_log(") started")
             broken.touch()
             worker.signal(signal.SIGUSR2)

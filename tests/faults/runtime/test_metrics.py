@@ -99,7 +99,7 @@ def values_of(metrics: Scrape, name: str) -> list[float]:
 async def test_application_metrics_outlast_task_processes(server: RealServer, tmp_path: Path) -> None:
     server.execute("FLUSHALL")
     flags = (*METRICS, "--max-jobs-per-child", "50")
-    async with start_worker(server.url, *flags, app=COUNTED, ECHOMQ_PROCESSES="", TMPDIR=str(tmp_path)) as worker:
+    async with start_worker(server.url, *flags, app=COUNTED, POOLED="1", TMPDIR=str(tmp_path)) as worker:
         url = await metrics_url(worker)
         first = await scrape(url)
         await enqueue_orders(server, *[{"amount": 1}] * 119, {"amount": 500, "crashes": True})
@@ -107,6 +107,7 @@ async def test_application_metrics_outlast_task_processes(server: RealServer, tm
         # The gauges of the three processes that have run jobs are gone.
         last = await scrape_until(url, lambda s: not any(values_of(s, "shop_latest")), since=first)
         assert values_of(last, "shop_orders_total") == [120]
+        assert values_of(last, "shop_imports_total") == [1]  # The task processes are forks.
         assert (values_of(last, "shop_amounts_bucket"), values_of(last, "shop_amounts_sum")) == ([119, 120], [619])
         assert (values_of(last, "shop_largest"), values_of(last, "shop_busy")) == ([500], [0])
         # That leaves the archive, the worker process and at most one task process.
@@ -121,7 +122,7 @@ async def test_application_that_serves_its_own_metrics_counts_every_job(server: 
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     await enqueue_orders(server, *[{"amount": 1}] * 120)
-    async with start_worker(server.url, app=COUNTED, ECHOMQ_PROCESSES="", OWN_PORT=str(port)) as worker:
+    async with start_worker(server.url, app=COUNTED, POOLED="1", OWN_PORT=str(port)) as worker:
         await worker.wait_for_log("Job completed", times=120)
         assert values_of(await scrape(f"http://127.0.0.1:{port}/metrics"), "shop_orders_total") == [120]
 

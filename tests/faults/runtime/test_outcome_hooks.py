@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 async def observe(server: RealServer, **environ: str) -> AsyncIterator[tuple[EchoMQ, WorkerCommand]]:
     server.execute("FLUSHALL")
     target = "tests.faults.runtime.observed:app"
-    environ["ECHOMQ_PROCESSES"] = ""
+    environ["POOLED"] = "1"
     async with EchoMQ(server.url) as app, start_worker(server.url, app=target, **environ) as worker:  # type: ignore[arg-type]
         yield app, worker
 

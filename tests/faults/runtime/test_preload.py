@@ -57,7 +57,7 @@ class Project:
     async def start(self, *flags: str, **environ: str) -> AsyncIterator[WorkerCommand]:
         path = os.pathsep.join(filter(None, [str(self.root), str(ROOT), os.environ.get("PYTHONPATH")]))
         environ |= {"PYTHONPATH": path, "PWD": str(self.folder), "PYTHONDONTWRITEBYTECODE": "1"}
-        environ["ECHOMQ_PROCESSES"] = ""
+        environ["POOLED"] = "1"
         async with start_worker(
             self.url, "--queues=default", *flags, app="preloaded:app", cwd=self.folder, wrapper=(), **environ
         ) as worker:

@@ -22,9 +22,7 @@ async def test_job_is_released_however_it_reports_the_dead_program(server: RealS
     tasks = [getattr(signalled, f"program_{where}") for where in ("by_default", "in_thread", "in_process", "on_loop")]
     jobs = [await task.aenqueue() for task in tasks] + await signalled.program_in_batch.aenqueue_many([(1,), (2,)])
     final = await signalled.give_up_on_program.aenqueue()
-    async with start_signalled_worker(
-        server, *NO_DEADLINE, "--processes", "auto", "--process-pool-size", "4"
-    ) as worker:
+    async with start_signalled_worker(server, *NO_DEADLINE, "--process-pool-size", "4", POOLED="1") as worker:
         await worker.wait_for_output("started", times=6)
         worker.signal_tree(signal.SIGTERM)
         assert await worker.exit_code() == 0

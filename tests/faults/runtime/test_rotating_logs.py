@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 
 APP = """
 import logging, os, time
+from collections.abc import AsyncIterator
 from logging.handlers import *
 from echomq import EchoMQ, Worker
 
@@ -39,8 +40,8 @@ def in_task_process() -> None:
 def in_worker_process() -> None:
     write("b")
 
-@app.lifespan
-async def enqueue():
+@app.lifespan(queues=["default"])
+async def enqueue() -> AsyncIterator[None]:
     await in_task_process.aenqueue()
     await in_worker_process.aenqueue()
     yield

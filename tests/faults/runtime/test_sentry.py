@@ -57,7 +57,7 @@ async def test_each_dead_job_has_one_event_with_only_its_own_data(
 ) -> None:
     path, tasks = tmp_path / "events", ["batch"] * 2 + ["thread", "coroutine", "process", "single", "default"] * 2
     customers = [f"customer-{number}" for number in range(len(tasks))]
-    environ = {"SENTRY_SETUP": setup, "SENTRY_EVENTS": str(path), "ECHOMQ_PROCESSES": ""}
+    environ = {"SENTRY_SETUP": setup, "SENTRY_EVENTS": str(path), "POOLED": "1"}
     async with EchoMQ(server.url) as app, start_worker(server.url, *flags, app=APP, **environ) as worker:  # type: ignore[arg-type]
         await enqueue(app, "succeed", "customer-earlier")
         await worker.wait_for_log("Working for customer-earlier", times=3)
@@ -84,7 +84,7 @@ async def test_each_dead_job_has_one_event_with_only_its_own_data(
         "default": {"dependency", "attempt3", "step", "on_failure"},
         "coroutine": {"dependency", "task", "on_failure"},
         "single": {"task", "on_failure"},
-        "process": {"on_failure"},  # The worker sends this event, and the task's scope was in another process.
+        "process": {"dependency", "task", "on_failure"},
         "batch": {"on_failure"},  # What the task has set may belong to the other job of the batch.
     }
     for event in errors:
@@ -92,9 +92,9 @@ async def test_each_dead_job_has_one_event_with_only_its_own_data(
         task, customer = tasks[index], customers[index]
         assert customers_in(event) == {customer}
         assert {tag.partition(".")[0] for tag in event["tags"] if customer in tag} == places_by_task[task]
-        assert event.get("user") == (None if task in ("process", "batch") else {"id": customer})
+        assert event.get("user") == (None if task == "batch" else {"id": customer})
         assert (event["tags"]["echomq.task"], event["tags"]["region"]) == (task, "north")
-        assert task == "process" or has_local_variables(event) == (task != "batch")
+        assert has_local_variables(event) == (task != "batch")
         assert event["exception"]["values"][-1]["mechanism"]["handled"] is False
         assert set(re.findall(r"JOB\w+", json.dumps(event["breadcrumbs"]))) <= {job_ids[index]}
     assert len({event["contexts"]["trace"]["trace_id"] for event in errors}) == len(errors)
@@ -119,7 +119,7 @@ async def run_until_dead(server: RealServer, path: Path, tasks: list[str], **arg
         app=APP,
         SENTRY_SETUP="after app",
         SENTRY_EVENTS=str(path),
-        ECHOMQ_PROCESSES="",
+        POOLED="1",
         SENTRY_NEEDS_FLUSH="1",
     ) as worker:
         await worker.exit_code()

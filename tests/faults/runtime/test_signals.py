@@ -113,7 +113,7 @@ async def test_process_task_that_returns_at_stopping_is_interrupted(
 ) -> None:
     task = getattr(signalled, name)
     jobs = [await task.aenqueue(str(gate)), await task.options(max_attempts=1).aenqueue(str(gate))]
-    async with start_signalled_worker(server, "--processes", "auto", "--process-pool-size", "2", "--preload") as worker:
+    async with start_signalled_worker(server, "--process-pool-size", "2", "--preload", POOLED="1") as worker:
         await worker.wait_for_output("started", times=2)
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
@@ -124,8 +124,8 @@ async def test_process_that_replaces_itself_does_not_set_stopping(
     server: RealServer, signalled: ModuleType, gate: Path
 ) -> None:
     jobs = [await task.aenqueue(str(gate)) for task in (signalled.until_stopping, signalled.until_stopping_in_process)]
-    pool = ("--processes", "auto", "--process-pool-size", "2")
-    async with start_signalled_worker(server, *pool, "--max-jobs", "2", "--preload") as worker:
+    pool = ("--process-pool-size", "2")
+    async with start_signalled_worker(server, *pool, "--max-jobs", "2", "--preload", POOLED="1") as worker:
         await worker.wait_for_output("started", times=2)
         await worker.wait_for_log(") started", times=2)
         await asyncio.to_thread(gate.touch)

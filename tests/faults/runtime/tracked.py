@@ -15,6 +15,7 @@ from typing import Annotated, Any
 
 from echomq import BatchItem, Context, Depends, EchoMQ, Middleware, Secret
 from echomq.tasks import DiscardedJob
+from tests.faults.runtime.pinning import pin_default_jobs
 
 SETUP = os.environ.get("SENTRY_SETUP")
 log = logging.getLogger("shop")
@@ -236,3 +237,6 @@ def secret(pin: Secret[str]) -> None:
 @app.task(name="secret_process", max_attempts=1, executor="process")
 def secret_process(pin: Secret[str]) -> None:
     leak(pin)
+
+
+pin_default_jobs(app)

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from echomq import Context, EchoMQ, Middleware
 from echomq.features.task_processes import ipc, task_process
+from tests.faults.runtime.pinning import pin_default_jobs
 
 app = EchoMQ()
 IMPORTED_BY = os.getpid()
@@ -150,3 +151,6 @@ def write() -> bool:
     threading.Thread(target=write_later).start()
     atexit.register(OUTPUT.write, "atexit\n")
     return Path(DIRECTORY.name).exists()
+
+
+pin_default_jobs(app)

@@ -1,9 +1,12 @@
 import importlib
 from collections.abc import AsyncIterator
+from pathlib import Path
 from types import ModuleType
 
 import pytest
 
+from echomq import EchoMQ
+from tests.faults.task_processes.project import Project
 from tests.support.servers import RealServer
 
 
@@ -17,3 +20,10 @@ async def tasks(
     module = importlib.reload(importlib.import_module(request.module.APP.partition(":")[0]))
     async with module.app:
         yield module
+
+
+@pytest.fixture
+async def shop(tmp_path: Path, server: RealServer) -> AsyncIterator[Project]:
+    server.execute("FLUSHALL")
+    async with EchoMQ(server.url) as app:
+        yield Project(tmp_path, app, server.url)

@@ -20,6 +20,7 @@ from typing import IO, Any
 
 from echomq import EchoMQ
 from echomq.features.task_processes import task_process
+from tests.faults.runtime.pinning import pin_default_jobs
 
 task_process.GRACEFUL_EXIT_TIMEOUT_S = 600  # type: ignore[misc]  # A busy machine must not cut an exit short.
 
@@ -136,3 +137,6 @@ def write_in_thread() -> None:
         BINARY.write(b"job\n")
         KEPT.append(own := (OUTPUT / "job.txt").open("a"))
         own.write("job\n")
+
+
+pin_default_jobs(app)

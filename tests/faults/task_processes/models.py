@@ -9,6 +9,7 @@ import xgboost
 from onnx import TensorProto, helper, numpy_helper
 
 from echomq import EchoMQ
+from tests.faults.runtime.pinning import pin_default_jobs
 
 app = EchoMQ()
 RNG = np.random.default_rng()
@@ -43,3 +44,6 @@ def predict() -> dict[str, float]:
 predict()
 app.task(name="threads", queue="threads", timeout=60, max_attempts=1)(predict)
 app.task(name="processes", queue="processes", timeout=60, max_attempts=1, executor="process")(predict)
+
+
+pin_default_jobs(app)

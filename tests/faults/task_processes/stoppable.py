@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from echomq import Context, EchoMQ, Middleware
+from tests.faults.runtime.pinning import pin_default_jobs
 
 app = EchoMQ(task_defaults={"backoff": 3600})
 
@@ -94,3 +95,6 @@ def tidy(gate: str) -> int:
         time.sleep(0.01)
     emit("tidy cleaned up")
     return 1
+
+
+pin_default_jobs(app)

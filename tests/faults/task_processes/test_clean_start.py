@@ -8,7 +8,7 @@ from types import ModuleType
 import pytest
 
 from echomq import JobFailedError
-from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, start_worker
+from tests.faults.runtime.helpers import ROOT, WAIT_TIMEOUT_S, WorkerCommand, start_default_worker
 from tests.support.servers import RealServer
 
 pytestmark = pytest.mark.slow
@@ -17,8 +17,13 @@ APP = "tests.faults.task_processes.clean_start:app"
 
 
 def start(server: RealServer, folder: Path, pushed_by: str, size: int) -> AbstractAsyncContextManager[WorkerCommand]:
-    flags = ("--processes", "auto", "--process-pool-size", str(size))
-    return start_worker(server.url, *flags, app=APP, CLEAN_START_FOLDER=str(folder), CLEAN_START_PUSHED_BY=pushed_by)
+    return start_default_worker(
+        server.url,
+        f"--process-pool-size={size}",
+        app=APP,
+        CLEAN_START_FOLDER=str(folder),
+        CLEAN_START_PUSHED_BY=pushed_by,
+    )
 
 
 @pytest.mark.parametrize("executor", ["default", "thread"])

@@ -22,7 +22,7 @@ IS_LATE = "runs on until it stops itself"  # Logged once `cancel_timeout` has pa
 
 
 def start(server: RealServer) -> AbstractAsyncContextManager[WorkerCommand]:
-    return start_worker(server.url, "--processes", "auto", "--process-pool-size", "1", app=APP)
+    return start_worker(server.url, app=APP, POOLED="1")
 
 
 def read_rows(worker: WorkerCommand) -> list[int]:

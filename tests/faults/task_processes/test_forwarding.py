@@ -18,7 +18,7 @@ LARGE = random.Random(0).randbytes(8_000).hex() + "a" * 20_000
 
 
 def start(server: RealServer) -> contextlib.AbstractAsyncContextManager[WorkerCommand]:
-    return start_worker(server.url, app=APP, ECHOMQ_PROCESSES="", FORWARDED_WORKER="1")
+    return start_worker(server.url, app=APP, POOLED="1", FORWARDED_WORKER="1")
 
 
 async def test_worker_process_only_decodes_the_arguments_that_it_needs(server: RealServer, tasks: ModuleType) -> None:

@@ -19,7 +19,7 @@ APP = "tests.faults.task_processes.imports:app"
 
 
 def start(server: RealServer) -> AbstractAsyncContextManager[WorkerCommand]:
-    return start_worker(server.url, "--processes", "auto", "--shutdown-timeout", "3600", app=APP)
+    return start_worker(server.url, "--shutdown-timeout", "3600", app=APP, POOLED="1")
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ async def describe_end(job: JobHandle[Any]) -> tuple[JobState, int, str]:
 
 
 async def test_tick_listed_delays_and_removed_timeout_reach_the_task(server: RealServer, tasks: ModuleType) -> None:
-    async with start_worker(server.url, "--max-attempts", "2", app=APP, ECHOMQ_PROCESSES=""):
+    async with start_worker(server.url, "--max-attempts", "2", app=APP, POOLED="1"):
         for task in tasks.reports:
             message = task.options(timeout=None).message()
             await tasks.app.aschedule(task.name, message, cron="0 0 29 2 *", tz=ZoneInfo("Asia/Tokyo"))
@@ -38,13 +38,13 @@ async def test_tick_listed_delays_and_removed_timeout_reach_the_task(server: Rea
 
 @pytest.mark.extended
 async def test_crash_of_the_worker_leaves_the_listed_attempts(server: RealServer, tasks: ModuleType) -> None:
-    async with start_worker(server.url, "--max-attempts", "2", app=APP, ECHOMQ_PROCESSES=""):
+    async with start_worker(server.url, "--max-attempts", "2", app=APP, POOLED="1"):
         job = await tasks.kill_worker_in_second_attempt.aenqueue()
         assert await job.aresult(timeout=WAIT_TIMEOUT_S) == [None, None, True]
 
 
 async def test_drain_and_eager_mode_end_jobs_as_a_worker_does(server: RealServer, tasks: ModuleType) -> None:
-    async with start_worker(server.url, app=APP, ECHOMQ_PROCESSES=""):
+    async with start_worker(server.url, app=APP, POOLED="1"):
         expected = {task.name: await describe_end(await task.aenqueue()) for task in tasks.failing}
     assert expected["large-result-def"][:2] == expected["large-result-async"][:2] == (JobState.DEAD, 1)
     for is_eager in (False, True):

@@ -36,7 +36,7 @@ everywhere = pytest.mark.parametrize("executor", ["default", "thread"])
 def start(
     server: RealServer, executor: str = "default", **environ: str
 ) -> contextlib.AbstractAsyncContextManager[WorkerCommand]:
-    settings: dict[str, Any] = {"ECHOMQ_PROCESSES": "", "PORTABLE_EXECUTOR": executor, **environ}
+    settings: dict[str, Any] = {"POOLED": "1", "PORTABLE_EXECUTOR": executor, **environ}
     return start_worker(server.url, app=APP, **settings)
 
 

@@ -52,7 +52,7 @@ class Machine:
         environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(self.root), str(ROOT), os.environ.get("PYTHONPATH")]))
         environ |= {
             "CGROUP_DIR": create_cgroup(self.root, (reported or memory) * MIB),
-            "ECHOMQ_PROCESSES": "",
+            "POOLED": "1",
             "ECHOMQ_PROCESS_POOL_SIZE": "",
         }
         async with start_worker(self.url, *flags, app=f"{MODULE}:app", **environ) as worker:
@@ -236,7 +236,7 @@ class TestMemory:
     async def test_jobs_run_in_the_worker_process_until_there_is_room(self, machine: Machine) -> None:
         async with machine.start(memory=600, reported=300, IMPORTED="100") as worker:
             assert await results([await machine.tasks.wait.aenqueue()]) == {pid_in(worker.out[0])}
-            assert "--preload" in await worker.wait_for_log("Not starting a task process")
+            assert "Add memory" in await worker.wait_for_log("Not starting a task process")
             create_cgroup(machine.root, 600 * MIB)
             await worker.wait_for_log("in task processes again")
             assert await results([await machine.tasks.wait.aenqueue()]) == {pid_in(worker.out[2])}

@@ -88,8 +88,8 @@ async def test_every_cell_of_the_guides_table(
     row, gate = read_table()[reason], tmp_path / "gate"
     options = {"timeout": 1} if reason == "timeout" else {}
     jobs = [await getattr(tasks, kind).options(**options).aenqueue(str(gate)) for kind in ALL_COLUMNS]
-    flags = ("--shutdown-timeout", "0", "--lease", "9", "--processes", "auto", "--process-pool-size", "3")
-    async with start_worker(server.url, *flags, app=APP) as worker:
+    flags = ("--shutdown-timeout", "0", "--lease", "9", "--process-pool-size", "3")
+    async with start_worker(server.url, *flags, app=APP, POOLED="1") as worker:
         await worker.wait_for_output("started", times=len(jobs))
         await tasks.app.ajobs("default").pause()
         await stop_jobs(reason, jobs, worker, server, tasks)

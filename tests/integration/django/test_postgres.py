@@ -12,6 +12,15 @@ from tests.support.servers import RealServer
 pytestmark = pytest.mark.postgres
 
 DATABASE = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres"}
+MEET = """
+@task
+def meet() -> int:
+    import time
+    Note.objects.create(text="arrived")
+    while Note.objects.count() < 10:
+        time.sleep(0.05)
+    return os.getpid()
+"""
 CLIENTS = "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
 
 
@@ -50,8 +59,8 @@ def test_large_idle_pool_recovers_within_one_attempt(project: Project, postgres:
     project.environ |= postgres.environ
     project.configure(DATABASES={"default": DATABASE | {"OPTIONS": {"pool": {"min_size": 10}}}})
     project.manage("migrate", "--run-syncdb")
-    with EchoMQ(valkey.url) as app, project.worker("--processes=1"):  # A task process has no large pool.
-        write = app.task_by_name("demo.tasks.write")
+    with EchoMQ(valkey.url) as app, project.worker():
+        write = app.task_by_name("demo.tasks.write_async")  # A task process has no large pool.
         write.enqueue("a").result(100)
         wait_until(lambda: len(postgres.query(CLIENTS)) > 10)  # The relay has its own connection.
         postgres.terminate_connections()
@@ -66,8 +75,21 @@ def test_task_process_does_not_fill_its_pool(project: Project, postgres: Postgre
     with EchoMQ(valkey.url) as app, project.worker("--process-pool-size=1"):
         for _ in range(20):
             app.task_by_name("demo.tasks.write").enqueue("a").result(100)
-        # The pool adds a connection if the first job asks before one is open. The relay has its own connection.
-        assert len(postgres.query(CLIENTS)) <= 3
+        assert len(postgres.query(CLIENTS)) <= 2  # The relay has its own connection.
+
+
+def test_ten_jobs_with_a_pool_need_one_connection_each(
+    project: Project, postgres: Postgres, valkey: RealServer
+) -> None:
+    project.environ |= postgres.environ
+    project.configure(DATABASES={"default": DATABASE | {"OPTIONS": {"pool": True}}})
+    project.manage("migrate", "--run-syncdb")
+    with (project.path / "demo" / "tasks.py").open("a") as tasks:
+        tasks.write(MEET)
+    with EchoMQ(valkey.url) as app, project.worker():
+        jobs = [app.task_by_name("demo.tasks.meet").enqueue() for _ in range(10)]
+        assert len({job.result(100) for job in jobs}) == 10
+        assert len(postgres.query(CLIENTS)) == 11
 
 
 def test_project_tests_pass(project: Project, postgres: Postgres) -> None:

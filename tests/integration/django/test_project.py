@@ -3,6 +3,7 @@
 import json
 import random
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -101,6 +102,60 @@ def test_task_processes_that_only_using_needs_start_on_demand(project: Project, 
     output = project.manage("echomq", "worker", "--burst", "--queues=mail", "--process-pool-size=3")
     assert "1 completed" in output
     assert output.count("new process") == 2  # The worker process, and a task process for the one job.
+
+
+def write_tasks(project: Project, valkey: RealServer, source: str) -> None:
+    """Replace the project's tasks with one named `report`, and enqueue a job."""
+    valkey.execute("FLUSHALL")
+    header = "import os\nfrom django.conf import settings\nfrom echomq.contrib.django import task\n"
+    (project.path / "demo" / "tasks.py").write_text(f"{header}from demo.models import Note\n{source}")
+    with EchoMQ(valkey.url) as app:
+        app.task_by_name("demo.tasks.report").enqueue()
+
+
+def test_task_can_map_its_own_function_with_multiprocessing(project: Project, valkey: RealServer) -> None:
+    source = """
+def describe(text):
+    return Note(text=text).text.upper()
+
+@task(max_attempts=1, timeout=60)
+def report():
+    import multiprocessing
+    with multiprocessing.Pool(2) as pool:
+        print(pool.map(describe, "ab"))
+"""
+    write_tasks(project, valkey, source)
+    assert "['A', 'B']" in project.manage("echomq", "worker", "--burst", "--queues=default")
+
+
+def test_worker_imports_the_urlconf_once_and_keeps_what_the_settings_remove(
+    project: Project, valkey: RealServer
+) -> None:
+    write_tasks(project, valkey, "@task\ndef report():\n    print('key', settings.SIGNING)\n")
+    with (project.path / "settings.py").open("a") as settings:
+        settings.write("import os\nSIGNING = os.environ.pop('SIGNING', 'default')\nROOT_URLCONF = 'routes'\n")
+    (project.path / "routes.py").write_text("print('importing routes')\nurlpatterns = []\n")
+    project.environ["SIGNING"] = "real"
+    output = project.manage("echomq", "worker", "--burst", "--queues=default")
+    assert (output.count("key real"), output.count("importing routes")) == (1, 1 if sys.platform == "linux" else 2)
+
+
+def test_failing_check_stops_the_worker_but_a_failing_urlconf_does_not(project: Project, valkey: RealServer) -> None:
+    source = """
+from django.core import checks
+checks.register(lambda **_: [checks.Error("Not today", id="demo.E001")] if os.environ.get("FAILS") else [])
+
+@task
+def report(): ...
+"""
+    write_tasks(project, valkey, source)
+    project.configure(ROOT_URLCONF="routes")
+    (project.path / "routes.py").write_text("import only_on_web_servers\n")
+    command = ("echomq", "worker", "--burst", "--queues=default")
+    output = project.manage(*command)
+    assert ("only_on_web_servers" in output, "1 completed" in output) == (True, True)
+    project.environ["FAILS"] = "1"
+    assert "demo.E001" in project.manage(*command, code=2)
 
 
 def test_job_debug_runs_a_django_task_that_uses_the_database(project: Project, valkey: RealServer) -> None:

@@ -86,7 +86,7 @@ async def test_every_committed_row_has_its_job(start: StartWorker, app: EchoMQ, 
 
     postgres.query(SLOW_COMMITS)
     arguments = ("--concurrency=20", "--process-pool-size=8", "--preload", "--shutdown-timeout=0")
-    async with start(*arguments, ECHOMQ_PROCESSES="") as worker:
+    async with start(*arguments, POOLED="1") as worker:
         jobs = await start_ordering("thread", "process", "async")
         for job in jobs:
             await job.acancel()

@@ -12,6 +12,7 @@ from opentelemetry.sdk.trace import Span
 from echomq import BatchItem, EchoMQ, Fail
 from echomq.contrib.sentry import SentryMiddleware
 from echomq.observability.opentelemetry import OpenTelemetryMiddleware
+from tests.faults.runtime.pinning import pin_default_jobs
 
 
 def export_and_fail(_handler: Any, record: logging.LogRecord) -> None:
@@ -63,3 +64,6 @@ def batch(_items: list[BatchItem[int, None]]) -> None:
 def refused() -> None:
     log.info("Ran refused")
     raise Fail("sold out")
+
+
+pin_default_jobs(app)

@@ -13,6 +13,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, Spa
 
 from echomq import Context, EchoMQ
 from echomq.observability.opentelemetry import OpenTelemetryMiddleware
+from tests.faults.runtime.pinning import pin_default_jobs
 
 
 class FileExporter(SpanExporter):
@@ -85,3 +86,6 @@ def raises() -> None:
 @app.task(name="crashes", executor="process", max_attempts=1)
 def crashes() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+pin_default_jobs(app)

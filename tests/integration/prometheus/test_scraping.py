@@ -205,7 +205,7 @@ async def test_lane_limit_asks_for_one_pod_and_a_lost_schedule_raises_an_alert(
         server.execute("HSET", schedules.keys.schedule_record("bill").decode(), "declared_at", str(missed_ms))
         await prometheus.wait_for(KEDA_QUERY, [1].__eq__)
 
-        async with start_worker(url, ECHOMQ_PROCESSES="") as worker:
+        async with start_worker(url, POOLED="1") as worker:
             await prometheus.wait_for(KEDA_QUERY, [0].__eq__)
             await jobs.set_limits(lane_concurrency=2)
             await app.task_by_name(WAIT, queue="mail").options(lane="acme").aenqueue_many([()] * 500)

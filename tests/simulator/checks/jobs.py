@@ -215,7 +215,10 @@ def _counted_attempts(facts: Facts, previous: Run | None, revivals: list[Action]
 
 
 def default_jobs_have_their_process(facts: Facts) -> Iterator[str]:
-    """A job of a `def` task that names no executor never runs beside another `def` job in the same process."""
+    """A job of a `def` task that names no executor never runs beside another `def` job in the same process.
+
+    With `reuse_process=False`, no job runs in that process afterwards either.
+    """
     runs = [run for run in facts.runs if SYNC in run.declared and run.serial not in run.batch[1:]]
     for first, second in combinations(runs, 2):
         is_same_process = (first.worker, first.task_process) == (second.worker, second.task_process)
@@ -224,6 +227,8 @@ def default_jobs_have_their_process(facts: Facts) -> Iterator[str]:
         share_model = facts.plan.model_concurrency and {first.queue, second.queue} <= set(facts.plan.model_queues)
         if is_same_process and has_default and not share_model and second.start < first.end:
             yield f"job #{second.number} started at {second.start:.3f} in the process of job #{first.number}"
+        if first.declared.get("reuse_process") is False and (is_same_process or not first.task_process):
+            yield f"job #{first.number} was not the last job of a task process"
 
 
 def repeated_pauses_are_bounded(facts: Facts) -> Iterator[str]:

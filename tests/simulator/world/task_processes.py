@@ -37,6 +37,8 @@ _MACHINE = SimpleNamespace(  # It has memory to spare, and its jobs only wait.
     list_descendants=lambda *_: [],
     resident_bytes=lambda _: _SIZE,
     is_computing=lambda *_: False,
+    find_gpu=lambda _: None,
+    cpu_wait_s=lambda _: 0.0,
 )
 
 
@@ -182,7 +184,7 @@ def simulated_task_processes(
         finally:
             child.on_interrupt = lambda: None
 
-    cpu = SimpleNamespace(programs=0, lap=float)
+    cpu = SimpleNamespace(programs=0, start=float, lap=float)
     folder = SimpleNamespace(remember=lambda: None, restore=lambda: None)
     with ExitStack() as stack:
         for owner, replacements in (

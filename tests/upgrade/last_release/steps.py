@@ -49,6 +49,9 @@ STEPS: Final[tuple[Step, ...]] = (
     Step("Force the removal of jobs with undos"),
     Step("Let tests ask for a real server"),
     Step("Let a unique task repeat with `Snooze`"),
+    Step("Create values for one process in a lifespan"),
+    Step("Add `--process-pool-size 0` if `def` jobs must run in the worker processes"),
+    Step('Check your tasks with `executor="process"`'),
 )
 """The steps since the last release."""
 

@@ -29,6 +29,7 @@ from echomq.cli.doctor.queue_checks import (
     check_readiness,
     check_retention,
     check_silent_workers,
+    check_task_processes,
 )
 from echomq.cli.doctor.server_checks import connection_failure
 from echomq.cli.doctor.snapshot import Finding, Level, ServerLocation
@@ -74,6 +75,7 @@ def doctor(
             with contextlib.suppress(EchoMQError):
                 findings += check_readiness(selected, queue)
                 findings += check_silent_workers(selected)
+                findings += check_task_processes(selected, queue)
         if can_read_queues(findings):
             # A queue can be split into shards. Use the shard counts on the server, whatever the application declares.
             app = with_stored_shards(selected)

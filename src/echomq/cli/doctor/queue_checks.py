@@ -62,6 +62,22 @@ def check_readiness(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
         yield problem("health", found.message, code=found.code, queues=list(worker.queues), worker=worker.id)
 
 
+def check_task_processes(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
+    """Report whether the workers fork their application, once for each reason why they do not."""
+    labels = defaultdict[tuple[bool, str | None], list[str]](list)
+    for worker in app.inspector().workers(queue):
+        if worker.forks_application is not None:
+            labels[worker.forks_application, worker.fork_refusal].append(worker.label)
+    for (forks, refusal), names in list(labels.items())[:_MAX_NAMED_WORKERS]:
+        subject = f"Task processes of {ellipsize(', '.join(names), 60)}"
+        if refusal is None:
+            mode = "are forks of the imported application" if forks else "each import the application (--no-preload)"
+            yield ok("processes", f"{subject} {mode}", forks=forks)
+        else:
+            cure = "Move such code into a lifespan or a task, so that the processes start at once and share memory"
+            yield note("processes", f"{subject} each import the application, because {refusal}.", cure, forks=False)
+
+
 def check_silent_workers(app: EchoMQ) -> Iterator[Finding]:
     """Report the workers whose status report has expired in the last hour.
 

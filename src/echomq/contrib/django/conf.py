@@ -26,6 +26,8 @@ from echomq.errors import ValidationError
 from echomq.features.history.policy import RetentionOptions
 
 APP_NAME: Final = "echomq.contrib.django"
+CHECKS_VARIABLE: Final = "ECHOMQ_DJANGO_CHECKS"
+"""Set by `manage.py echomq worker` to have each worker process run the system checks after its import."""
 
 _DEFAULTS: Final[Mapping[str, Any]] = {
     "AUTODISCOVER": True,

@@ -517,10 +517,13 @@ def _explain_broken_test(connection: BaseDatabaseWrapper) -> None:
 
 
 def _shrink_pool(options: dict[str, Any]) -> None:
-    """Have psycopg's pool open one connection in advance, because each task process has a pool and runs one job."""
+    """Have psycopg's pool open no connection in advance, because each task process has a pool and runs one job.
+
+    With a `min_size` of 1, the pool opens a second connection if the first job asks before the first one is ready.
+    """
     pool = {} if options["pool"] is True else options["pool"]
     min_size = pool.get("min_size", _PSYCOPG_MIN_SIZE)
-    options["pool"] = {**pool, "min_size": min(min_size, 1), "max_size": pool.get("max_size") or min_size}
+    options["pool"] = {**pool, "min_size": 0, "max_size": pool.get("max_size") or min_size}
 
 
 def _check_pools() -> None:

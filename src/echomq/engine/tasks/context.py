@@ -430,8 +430,8 @@ class Context:
         """The reason the task should stop now, or None if it can continue.
 
         Set when the job is cancelled, times out or loses its lease, and when the worker's shutdown timeout expires.
-        A `def` task is only interrupted for its timeout and before `echomq worker` exits, unless it is `interruptible`
-        or has `executor="process"`. It otherwise stops at its next step or item, or when it checks this property.
+        A `def` task is only interrupted for its timeout and before `echomq worker` exits, unless it is `interruptible`.
+        It otherwise stops at its next step or item, or when it checks this property.
 
         Once a task has read a reason here, its attempt counts as interrupted, whatever the task returns.
 
@@ -469,8 +469,8 @@ class Context:
             resource_type: The object's class, the class in the lifespan's return annotation, or a base class of either.
 
         Raises:
-            InvalidOptionError: No lifespan provides this type, the job's queue is not one of that lifespan's `queues`,
-                or the task has `executor="process"`.
+            InvalidOptionError: No lifespan provides this type, or the job's queue is not one of that lifespan's
+                `queues`.
         """
         return cast("T", self._backend.lifespan_resources.get(resource_type, self.queue))
 

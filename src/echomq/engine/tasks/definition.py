@@ -82,15 +82,15 @@ class TaskKind(StrEnum):
 
     COROUTINE = "coroutine"  # on the event loop
     GENERATOR = "generator"  # on the event loop, reporting each yielded value as progress
-    THREAD = "thread"  # a sync function, in the thread pool or, if it `is_exclusive`, in the process pool
-    PROCESS = "process"  # a sync function, in the process pool
+    SYNC = "sync"  # in a task process or a thread
 
 
 class TaskDefaults(TypedDict, total=False):
     """The task options that `EchoMQ(task_defaults=...)` can set for every task. `TaskDecorator` documents them.
 
-    A task's own option takes precedence, even if it is None. `executor` is ignored by async tasks, `result_ttl` by
-    tasks that have no result, and `hard_timeout` by tasks that set their own `timeout`.
+    A task's own option takes precedence, even if it is None. `executor` is ignored by async tasks, `reuse_process` by
+    async and thread tasks, `result_ttl` by tasks that have no result, and `hard_timeout` by tasks that set their own
+    `timeout`.
     """
 
     lane: LaneName | None
@@ -108,6 +108,7 @@ class TaskDefaults(TypedDict, total=False):
     expires_in: Duration | None
     history: HistoryMode
     executor: ExecutorName | None
+    reuse_process: bool
     interruptible: bool
     cancel_timeout: Duration | None
     on_commit: OnCommit
@@ -150,7 +151,10 @@ class TaskDefinition:
     function: Callable[..., Any]
     kind: TaskKind
     is_exclusive: bool = False
-    """Whether this is a `def` task that names no executor. Its jobs never share a process with another `def` job."""
+    """Whether this is a `def` task without `executor="thread"`. Its jobs share no process with other `def` jobs."""
+    requires_process: bool = False
+    """Whether its jobs wait for a task process, instead of falling back to a thread of the worker process."""
+    reuses_process: bool = True
     policy: RetryPolicy
     timeout_ms: int | None
     grace_ms: int | None
@@ -315,12 +319,17 @@ def define_task(
     if encoding not in ("json", "msgpack"):
         raise InvalidOptionError("encoding", encoding, "'json' or 'msgpack'")
     version = check_number("version", options.get("version", 1), minimum=1, maximum=MAX_VERSION)
-    kind = _task_kind(name, function, options.get("executor"))
-    if batch is not None:
-        _check_batch_kind(name, kind)
-    if own.get("interruptible") is False and kind is not TaskKind.THREAD:
-        problem = "an async task or a task process is always interrupted when its job has to stop"
-        raise InvalidTaskError(name, f"{problem}. Remove `interruptible=False`, or use a `def` task in a thread.")
+    kind = _task_kind(name, function, executor := options.get("executor"))
+    if batch is not None and kind is TaskKind.GENERATOR:
+        raise InvalidTaskError(name, "a batch task cannot be a generator. Use `item.context.progress(...)` instead.")
+    if own.get("interruptible") is False and (kind is not TaskKind.SYNC or executor == "process"):
+        problem = 'an async task or a task with `executor="process"` is always interrupted when its job has to stop'
+        raise InvalidTaskError(name, f"{problem}. Remove `interruptible=False`, or use a plain `def` task.")
+    is_exclusive = kind is TaskKind.SYNC and executor != "thread"
+    reuses_process = check_flag("reuse_process", (options if is_exclusive else own).get("reuse_process", True))
+    if not (reuses_process or is_exclusive):
+        problem = 'an async task or a task with `executor="thread"` has no process of its own'
+        raise InvalidTaskError(name, f"{problem}. Remove `reuse_process=False`, or use a plain `def` task.")
     timeout_ms, grace_ms = timeouts_ms(options)
     lane = options.get("lane")
     supplied = _check_supplied(options.get("supplied", ()))
@@ -339,7 +348,9 @@ def define_task(
         priority=check_priority(options.get("priority", 0)),
         function=function,
         kind=kind,
-        is_exclusive=kind is TaskKind.THREAD and options.get("executor") is None,
+        is_exclusive=is_exclusive,
+        requires_process=executor == "process" or not reuses_process,
+        reuses_process=reuses_process,
         policy=RetryPolicy.for_task(own, defaults or {}),
         timeout_ms=timeout_ms,
         grace_ms=grace_ms,
@@ -348,7 +359,7 @@ def define_task(
         expires_in_ms=_optional_ms("expires_in", options.get("expires_in")),
         outlives_lease=check_flag("outlive_lease", options.get("outlive_lease", False)),
         cancel_timeout_ms=_optional_ms("cancel_timeout", options.get("cancel_timeout")),
-        is_interruptible=check_flag("interruptible", options.get("interruptible", False)),
+        is_interruptible=check_flag("interruptible", options.get("interruptible", False)) or executor == "process",
         history=_history_mode(options.get("history", True)),
         encoding=encoding,
         schema=TaskSchema(
@@ -520,17 +531,10 @@ def _task_kind(name: str, function: Callable[..., Any], executor: ExecutorName |
             raise InvalidTaskError(
                 name, "the process executor requires a module-level function that a subprocess can import"
             )
-        return TaskKind.PROCESS
+        return TaskKind.SYNC
     # A sync wrapper around an async function may return a coroutine that needs the worker's event loop, so it counts
     # as a coroutine task. The worker still calls the wrapper itself in a thread.
-    return TaskKind.COROUTINE if wraps_async_callable(function) else TaskKind.THREAD
-
-
-def _check_batch_kind(name: str, kind: TaskKind) -> None:
-    if kind is TaskKind.PROCESS:
-        raise InvalidTaskError(name, 'a batch task cannot use the process executor. Set `executor="thread"`.')
-    if kind is TaskKind.GENERATOR:
-        raise InvalidTaskError(name, "a batch task cannot be a generator. Use `item.context.progress(...)` instead.")
+    return TaskKind.COROUTINE if wraps_async_callable(function) else TaskKind.SYNC
 
 
 def _writer_class(compression: object) -> type[EnvelopeWriter]:

@@ -252,8 +252,8 @@ class Middleware:
 
         Args:
             ctx: The context of the last attempt.
-            result: The task's return value, even if it is not stored. With `executor="process"` it is a decoded copy,
-                or None if it cannot be serialized. For a batch task it is the result of the job's item.
+            result: The task's return value, even if it is not stored. For a batch task it is the result of
+                the job's item.
         """
         return None
 
@@ -265,13 +265,13 @@ class Middleware:
         """Run after a job has been dead-lettered, unless it was cancelled or has expired without a failure.
 
         Runs in a thread, or on an event loop if it is `async def`. Exceptions are logged. It runs in the process that
-        ran the task, except with `executor="process"` or if that process has died. In those two cases, it runs in the
-        worker process, with an empty `ctx.state`.
+        ran the task, unless that process has died. In that case, it runs in the worker process, with an empty
+        `ctx.state`.
 
         Args:
             ctx: The context of the last attempt.
-            error: The exception that ended the attempt. With `executor="process"` it is a copy. If there was none,
-                because the job was cut off or its retry has expired, it is a `JobFailedError`.
+            error: The exception that ended the attempt. If there was none, because the job was cut off or its retry
+                has expired, it is a `JobFailedError`.
         """
         return None
 

@@ -502,21 +502,12 @@ class ActiveJob(AttemptState):
         return [*credentials, *stored, *list_secret_parts([value for value in received if value is not msgspec.UNSET])]
 
     @property
-    def is_process_task(self) -> bool:
-        """Whether the task has `executor="process"`."""
-        # Compare with a string. Importing `TaskKind` would make the supervisor, which imports this module, load all the
-        # code that defines tasks.
-        return self.request is not None and self.request.definition.kind == "process"
-
-    @property
     def is_cooperative(self) -> bool:
         """Whether the running handler chooses where it stops. Only a timeout or the end of a shutdown interrupts it.
 
-        That is true of a sync handler, unless its task is `interruptible` or asks for the task process that runs it.
+        That is true of a sync handler, unless its task is `interruptible`.
         """
-        if self.is_interruptible or self.asyncio_task is not None:
-            return False
-        return not (self.uses_task_process and self.is_process_task)
+        return not self.is_interruptible and self.asyncio_task is None
 
     @property
     def is_decoding(self) -> bool:
@@ -581,7 +572,7 @@ class ActiveJob(AttemptState):
     @property
     def resists_cancellation(self) -> bool:
         """Whether an attachment makes a cancellation wait."""
-        if self.process is not None and not self.is_process_task:
+        if self.process is not None:
             return self.process.is_in_step
         return any(each.resists_cancellation() for each in self.attachments)
 
@@ -650,8 +641,7 @@ class ActiveJob(AttemptState):
         assert self.started_at is not None
         module = "" if self.request is None else getattr(self.request.definition.function, "__module__", None) or ""
         deadline = self.started_at + (self.timeout or math.inf)
-        package, spares_cleanup = module.partition(".")[0], not self.is_process_task
-        self.interrupt = Interrupt(deadline, self.observe_abort, package, lambda: self.open_commits, spares_cleanup)
+        self.interrupt = Interrupt(deadline, self.observe_abort, module.partition(".")[0], lambda: self.open_commits)
         return self.interrupt
 
     def interrupt_thread(self, reason: StopReason, grace_s: float | None = None) -> None:

@@ -39,7 +39,7 @@ _MIN_DURATIONS_MS: Final = {
 }
 _RELEASE: Final = re.compile(r"[ -~]{0,64}")
 _MIN_OPTIONAL_NUMBERS: Final = {
-    "process_pool_size": 1,
+    "process_pool_size": 0,
     "max_jobs_per_child": 1,
 }
 _MIN_OPTIONAL_DURATIONS_MS: Final = {
@@ -61,7 +61,8 @@ class WorkerOptions:
         max_prefetch: Maximum number of jobs to claim ahead of the free slots, up to 1,000. Jobs are only prefetched
             from a backlog, and only while they are short, which means about 20 ms on average. 0 disables prefetching.
         process_pool_size: Maximum number of task processes, which start on demand. None allows up to `concurrency`,
-            but fewer if the jobs keep the CPUs busy or a process takes more than 512 MiB.
+            but fewer if the jobs keep the CPUs busy or a process holds a GPU or takes more than 512 MiB.
+            With 0, every job runs in the worker process.
         max_jobs_per_child: Replace a task process after it has run this many jobs. None sets no limit.
         lease: How long a job stays reserved without a heartbeat, from 0.3 seconds to one week. If the worker is
             killed, its jobs run again after this time. Leases are renewed, so this does not limit a job's run time.
@@ -172,7 +173,7 @@ class WorkerOptions:
 
 def max_task_processes(options: WorkerOptions, *, concurrency: int, worker_processes: int) -> int:
     """Return the most task processes that the worker processes may have together, at their current `concurrency`."""
-    return options.process_pool_size or max(concurrency, worker_processes)
+    return max(concurrency, worker_processes) if options.process_pool_size is None else options.process_pool_size
 
 
 def _check_caps(caps: Mapping[str, int]) -> dict[str, int]:

@@ -90,10 +90,7 @@ class _StepState(RecordedSteps):
         return True
 
     def resists_cancellation(self) -> bool:
-        """Return whether a cancellation has to wait for a running step.
-
-        With `executor="process"`, the worker process assumes that a step is running once the job has used steps.
-        """
+        """Return whether a cancellation has to wait for a running step."""
         return self.records is not None if self.replay is None else bool(self.replay.branches.running)
 
     def needs_cleanup(self) -> bool:

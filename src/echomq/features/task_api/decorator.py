@@ -39,9 +39,9 @@ class TaskDecorator:
             after a shutdown or a crash, but not after an exception, use `retry_on=()` instead.
         timeout: Time after which an attempt is interrupted. Defaults to no limit.
         hard_timeout: Time after which an attempt that has not stopped is terminated with its process. Defaults to
-            `timeout` plus `cancel_timeout`. Without a `timeout`, the value serves as the task's `timeout`, except that
-            a task with `executor="process"` is killed at that time. If a worker shuts down while a thread or an async
-            task is past its hard timeout, the attempt is used, and `backoff`, `retry_on` and `never_retry` are ignored.
+            `timeout` plus `cancel_timeout`. Without a `timeout`, the value serves as the task's `timeout`. If a worker
+            shuts down while a thread or an async task is past its hard timeout, the attempt is used, and `backoff`,
+            `retry_on` and `never_retry` are ignored.
         cancel_timeout: How long the task may take to clean up after it was asked to stop. Defaults to the worker's
             setting, normally 2 seconds. A worker that is shutting down waits no longer than its own setting.
         backoff: A fixed delay between attempts, a list of delays of which the last one repeats, or a `Backoff`.
@@ -67,9 +67,11 @@ class TaskDecorator:
         executor: Where a sync function runs. By default, its job never runs beside another `def` job in the same
             process: it gets a task process if the worker has them, and otherwise runs alone in the worker process.
             "thread" declares the function thread-safe, so that its jobs share the worker process. "process" always
-            uses a task process, enters no lifespans, and is interrupted whenever its job has to stop.
+            uses a task process, and implies `interruptible`.
+        reuse_process: False ends the task process after each job of this task, so that nothing which the job has left
+            behind reaches another job. Such a job always runs in a task process. Defaults to True.
         interruptible: Whether a `def` task gets `asyncio.CancelledError` at once when its job is cancelled, outlasts a
-            shutdown or loses its lease, as async and process tasks always do. Defaults to False, because the exception
+            shutdown or loses its lease, as async tasks always do. Defaults to False, because the exception
             can arrive between any two of the task's calls. Before `echomq worker` exits, it interrupts every task.
         on_commit: Whether to wait for the current database transaction before sending a job. It is read by middleware,
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
@@ -176,7 +178,7 @@ class BatchTaskDecorator:
         max_wait: How long a worker waits for more jobs after it has received the first, in seconds or as a timedelta.
             Defaults to 1 second.
         per_lane: Whether all jobs of a batch must be in the same lane. Defaults to False.
-        **options: The options of `@app.task`, except for `executor="process"`. Timeouts apply to the whole batch.
+        **options: The options of `@app.task`. Timeouts apply to the whole batch.
     """
 
     __slots__ = ("_backend", "_options", "_registry")

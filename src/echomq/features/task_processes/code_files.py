@@ -2,7 +2,8 @@
 
 The worker process notes the state of each file that it has imported. Task processes add the files that only they have
 imported, for example inside a task. A new task process compares those states with the disk before and after its import,
-and runs no job if a file has changed.
+and runs no job if a file has changed. A fork of the application already has the worker process's code, so it only
+compares the files that task processes have added.
 
 These kinds of file do not count:
 
@@ -56,12 +57,18 @@ class CodeFiles:
         self._watched = watched
         self._new_since_ns = (SYSTEM_CLOCK.unix_ms() - _TIMESTAMP_PRECISION_MS) * 10**6
         self._unconfirmed: dict[str, FileState] = {}
+        self._own_paths: Collection[str] = ()
         self._last_own_module = next(reversed(sys.modules))
 
     def record_import(self) -> None:
         """Note the files of this process."""
         self._unconfirmed = _read_imported_files(after=self._last_own_module)
+        self._own_paths = frozenset(self._unconfirmed)
         self.add({path: state for path, state in self._unconfirmed.items() if state.modified_ns < self._new_since_ns})
+
+    def states_for_fork(self) -> dict[str, FileState]:
+        """Return the `states` of the files that a fork of the application has yet to import."""
+        return {path: self.states[path] for path in self.states.keys() - self._own_paths}
 
     def add(self, states: Mapping[str, FileState]) -> None:
         """Note files that a task process has imported."""

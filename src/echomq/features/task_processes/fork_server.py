@@ -2,20 +2,20 @@
 
 With `--preload`, the server is a copy of the first worker process, made just after the import. It forks the other
 worker processes for the supervisor, and the task processes for all worker processes. Without that flag, each worker
-process has a server of its own that lacks the application (`template.py`).
+process has a server of its own, which only forks task processes (`template.py`).
 
 A running worker process cannot safely fork by itself, because its threads may hold locks and its connections would be
 shared. The server has its own session, and exits when all of its clients and forks have exited.
 
 A fork inherits whatever the import has left in a buffer. Ordinary files are flushed before the fork, but each fork
-writes the data of a compressed file or a `MemoryHandler` again. A fork does not destroy the application's modules when
-it exits, because that takes half a second with a library such as scikit-learn. A client in a global variable therefore
-gets no call to `__del__`, and has to be closed in `on_process_stop` or an `atexit` hook.
+writes the data of a compressed file again. A fork does not destroy the application's modules when it exits. A client in
+a global variable therefore gets no call to `__del__`, and has to be closed in `on_process_stop` or an `atexit` hook.
 
 A `ForkClient` sends a request with the kind of process and the sender's process index, together with the new process's
 file descriptors. The last descriptor is a *status socket*, on which the client receives two messages:
 
-1. The new process sends its pid with `UNKNOWN_RETURNCODE`, which means that it is running.
+1. The new process sends its pid with `UNKNOWN_RETURNCODE`, which means that it is running. If the server's check
+   finds that the process must not run, it sends `_REFUSED` and the reason instead, and exits.
 2. The server sends the return code when the process has ended. The client is not the parent, so it cannot use
 `waitpid`.
 """
@@ -23,6 +23,7 @@ file descriptors. The last descriptor is a *status socket*, on which the client 
 import asyncio
 import atexit
 import contextlib
+import logging
 import math
 import os
 import selectors
@@ -34,8 +35,8 @@ import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Iterator, Sequence
-from typing import IO, Final, NamedTuple, Protocol
+from collections.abc import Callable, Iterator, Sequence
+from typing import IO, Final, NamedTuple, NoReturn, Protocol
 
 import psutil
 
@@ -43,6 +44,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.signals import block_signals
 from echomq.features.task_processes.open_files import OpenFiles, print_errors
 from echomq.features.task_processes.subprocesses import (
+    Launch,
     get_process_index,
     kill_session,
     open_child_channels,
@@ -51,15 +53,24 @@ from echomq.features.task_processes.subprocesses import (
 
 UNKNOWN_RETURNCODE: Final = 256
 """Stands for the return code of a process that is running, or that has outlived the server."""
+_REFUSED: Final = 257
 WORKER, TASK_PROCESS = b"w", b"t"
 REPLY_TIMEOUT_S: Final = 5.0
 """How long a server may take for work that does not depend on the application, before it counts as hung."""
 
 _REQUEST: Final = struct.Struct("cH")  # The kind of process, and the index of the worker process that asks for it.
 _STATUS: Final = struct.Struct("ii")  # The pid and the return code.
+_REASON_BYTES: Final = 1000
 _MAX_FDS_PER_REQUEST: Final = 6
 _FORK_TIMEOUT_S: Final = 60.0
 _POLL_INTERVAL_S: Final = 0.005
+
+type Guard = Callable[[Sequence[int]], str | None]
+"""Runs in each new fork, with the descriptors that the fork was given. Returns why the fork must not run, or None."""
+
+
+class UnsafeForkError(Exception):
+    """The application cannot be forked safely. The message is the reason."""
 
 
 class _ForkedProcess:
@@ -125,9 +136,11 @@ class ForkClient:
     Attributes:
         socket: The end of the socket pair that all clients share.
         has_application: Whether the forks inherit the application, instead of importing it.
+        refusal: Why the task processes do not inherit the application, if they should have.
     """
 
     has_application = True
+    refusal: str | None = None
 
     def __init__(self, sock: socket.socket) -> None:
         self.socket = sock
@@ -138,10 +151,10 @@ class ForkClient:
         """Start a worker process. The result and the errors are as for `fork_task_process`."""
         return await self._fork(WORKER, [], _FORK_TIMEOUT_S)
 
-    async def fork_task_process(self, flags_fd: int, cwd: str | None) -> ForkedChild | None:
+    async def fork_task_process(self, flags_fd: int, launch: Launch) -> ForkedChild | None:
         """Start a task process. Return None if the server is gone or cannot fork.
 
-        A fork that has the application stays in the directory of the import, and so ignores `cwd`.
+        A fork that has the application keeps the directory and the environment of the import, and so ignores `launch`.
 
         Raises:
             OSError: The system is out of resources. `TimeoutError` means that the server has not replied.
@@ -179,6 +192,8 @@ class ForkClient:
                 if returncode == UNKNOWN_RETURNCODE:
                     on_failure.pop_all()
                     return ForkedChild(_ForkedProcess(pid, status), sock, liveness_pipe)
+                if returncode == _REFUSED:
+                    raise UnsafeForkError(status.recv(_REASON_BYTES).decode(errors="replace").rstrip())
         return None
 
 
@@ -207,18 +222,24 @@ def start_fork_server(requests_fd: int, close_fds: Sequence[int], entry_points: 
     files.flush_before_fork()
     with socket.socket(fileno=requests_fd) as requests, block_signals():  # The server never unblocks them.
         if not (pid := os.fork()):
-            with _exit_on_error():
+            with exit_on_error():
                 fork = serve_forks(requests, close_fds)
-                code = (entry_points.run_worker if fork.kind == WORKER else entry_points.run_task_process)(*fork.fds)
-                # Exit as the interpreter does, but without destroying the modules and their objects. With scikit-learn
-                # imported, that takes half a second, which `--max-jobs-per-child 1` would spend on every job.
-                with print_errors():
-                    threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing
-                atexit._run_exitfuncs()  # noqa: SLF001 - as in multiprocessing
-                files.flush_at_exit()
-                os._exit(code)
+                run = entry_points.run_worker if fork.kind == WORKER else entry_points.run_task_process
+                exit_fork(run(*fork.fds), files)
     forget_finalizers()
     return pid
+
+
+def exit_fork(code: int, files: OpenFiles) -> NoReturn:
+    """Exit as the interpreter does, but without destroying the modules and their objects.
+
+    With scikit-learn imported, that takes half a second, which `reuse_process=False` would spend on every job.
+    """
+    with print_errors():
+        threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing
+    atexit._run_exitfuncs()  # noqa: SLF001 - as in multiprocessing
+    files.flush_at_exit()
+    os._exit(code)
 
 
 class ForkRequest(NamedTuple):
@@ -228,19 +249,25 @@ class ForkRequest(NamedTuple):
     fds: list[int]
 
 
-def serve_forks(requests: socket.socket, close_fds: Sequence[int]) -> ForkRequest:
+def serve_forks(requests: socket.socket, close_fds: Sequence[int], guard: Guard | None = None) -> ForkRequest:
     """Turn this process into the server. Only the forks return, each with its request."""
     os.setsid()
     for fd in close_fds:
         os.close(fd)
-    return _Server(requests).serve()
+    # The worker process writes what the import has logged. Each fork would write those records again.
+    if (handlers := sys.modules.get("logging.handlers")) is not None:
+        for reference in logging._handlerList:  # type: ignore[attr-defined]  # noqa: SLF001 - there is no public list
+            if isinstance(handler := reference(), handlers.BufferingHandler):
+                handler.buffer.clear()
+    return _Server(requests, guard).serve()
 
 
 class _Server:
     """The state of the server's process."""
 
-    def __init__(self, requests: socket.socket) -> None:
+    def __init__(self, requests: socket.socket, guard: Guard | None) -> None:
         self._requests = requests
+        self._guard = guard
         requests.settimeout(None)  # The application may have set a default.
         self._forks: dict[int, tuple[bytes, int]] = {}  # The kind and the status socket, by pid.
         self._wakeup_fds = os.pipe()
@@ -278,8 +305,13 @@ class _Server:
         # If the fork fails, the status socket is closed below, which tells the client.
         with contextlib.suppress(OSError):
             if not (pid := os.fork()):
-                with _exit_on_error():
-                    self._detach_fork(fds.pop())
+                with exit_on_error():
+                    self._detach_fork()
+                    if self._guard is not None and (reason := self._guard(fds)) is not None:
+                        text = reason.encode(errors="replace")[:_REASON_BYTES].ljust(_REASON_BYTES)
+                        os.write(fds[-1], _STATUS.pack(0, _REFUSED) + text)
+                        os._exit(0)
+                    _report(fds.pop(), os.getpid(), UNKNOWN_RETURNCODE)
                     if kind == TASK_PROCESS:  # A worker process gets its index from the supervisor.
                         set_process_index(index)
                 return True
@@ -299,9 +331,8 @@ class _Server:
                     kill_session(pid)
                 _report(status_fd, pid, os.waitstatus_to_exitcode(status))
 
-    def _detach_fork(self, own_status_fd: int) -> None:
+    def _detach_fork(self) -> None:
         os.setsid()
-        _report(own_status_fd, os.getpid(), UNKNOWN_RETURNCODE)
         signal.set_wakeup_fd(-1)
         for signum, handler in self._app_handlers.items():
             signal.signal(signum, handler or signal.SIG_DFL)
@@ -316,14 +347,14 @@ class _Server:
 def forget_finalizers() -> None:
     """Keep this process from running the `weakref.finalize` callbacks that the import has registered.
 
-    Such a callback may delete a temporary directory that the other processes still use. The server exits last, so only
-    the server runs the callbacks.
+    Such a callback may delete a temporary directory that the other processes still use. Only the process that exits
+    last runs the callbacks: the server with `--preload`, and otherwise the worker process.
     """
     weakref.finalize._registry.clear()  # type: ignore[attr-defined]  # noqa: SLF001 - there is no public way
 
 
 @contextlib.contextmanager
-def _exit_on_error() -> Iterator[None]:
+def exit_on_error() -> Iterator[None]:
     """Keep a fork from raising into its parent's code."""
     try:
         yield

@@ -78,22 +78,34 @@ class LoadRequest(msgspec.Struct, frozen=True, array_like=True, tag=0):
     retry_defaults: RetryDefaults
     middleware: dict[str, str] = {}
     """The worker's middleware that has hooks for task processes: class name to the module that adds it."""
-    is_exclusive: bool = False
-    """Whether the task names no executor. It is then found by its name alone, after the lifespans have been entered."""
+    has_fallback: bool = False
+    """Whether the worker process runs the task if no task process can."""
+    enters_lifespans: bool = True
+    """False if the worker has other lifespans than its application."""
     lifespan_timeout_s: float = 0.0
+    reuses_process: bool = True
     expected_files: dict[str, FileState] | None = None
     """In the first request to a process that has to run the worker's release, the `CodeFiles.states`."""
     run_id: int = 0
 
     @classmethod
     def for_task(
-        cls, task: TaskDefinition, retry_defaults: RetryDefaults, middleware: dict[str, str], lifespans_s: float = 0.0
+        cls, task: TaskDefinition, retry_defaults: RetryDefaults, middleware: dict[str, str], lifespans_s: float | None
     ) -> Self:
-        """Build the request, given `MiddlewareStack.origins` and the worker's `LifespanResources.shared_setup_s`."""
-        if task.is_exclusive:
-            timeout_s = _MIN_LIFESPAN_TIMEOUT_S + _LIFESPAN_TIMEOUT_FACTOR * lifespans_s
-            return cls(task.name, "", "", retry_defaults, middleware, is_exclusive=True, lifespan_timeout_s=timeout_s)
-        return cls(task.name, task.function.__module__, task.function.__qualname__, retry_defaults, middleware)
+        """Build the request, given `MiddlewareStack.origins` and the worker's `WorkerResources.lifespans_s`."""
+        timeout_s = _MIN_LIFESPAN_TIMEOUT_S + _LIFESPAN_TIMEOUT_FACTOR * (lifespans_s or 0)
+        location = (task.function.__module__, task.function.__qualname__) if task.requires_process else ("", "")
+        has_fallback, enters_lifespans = not task.requires_process, lifespans_s is not None
+        return cls(
+            task.name,
+            *location,
+            retry_defaults,
+            middleware,
+            has_fallback,
+            enters_lifespans,
+            timeout_s,
+            task.reuses_process,
+        )
 
 
 class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag=1):

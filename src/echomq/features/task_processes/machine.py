@@ -25,6 +25,8 @@ _MEMORY_FILES: Final = (
 _CACHES: Final = ("active_file", "inactive_file", "slab_reclaimable")
 _NO_LIMIT_BYTES: Final = 2**60
 """Version 1 shows a number above this for a group without a limit."""
+GPU_DEVICES = ("/dev/nvidia-uvm", "/dev/kfd", "/dev/dxg", "/dev/dri/renderD", "/dev/accel")
+"""What CUDA, ROCm, WSL and other accelerators open. Merely listing NVIDIA's GPUs opens other devices."""
 
 
 def available_memory(pids: Collection[int], root: Path = Path("/")) -> int | None:
@@ -107,12 +109,41 @@ def list_descendants(
     return found
 
 
+def read_descendants_cpu_s() -> float:
+    """Return the CPU time of this process's living descendants, and of the programs that those have waited for."""
+    total = 0.0
+    with contextlib.suppress(Exception):  # /proc may be restricted.
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # Without children, this raises at once.
+        for process in psutil.Process().children(recursive=True):
+            with contextlib.suppress(psutil.Error):
+                total += sum(process.cpu_times()[:4])
+    return total
+
+
 def resident_bytes(pid: int) -> int:
     """Return the resident memory of a process, or 0 if it cannot be read. Much faster than `read_memory`."""
     try:
         return psutil.Process(pid).memory_info().rss
     except Exception:  # It has exited, or /proc is restricted.
         return 0
+
+
+def find_gpu(pid: int) -> str | None:
+    """Return the device of a GPU that a process has open, if any. Only Linux shows that."""
+    with contextlib.suppress(OSError):
+        for link in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(OSError):  # It has been closed.
+                if (target := str(link.readlink())).startswith(GPU_DEVICES):
+                    return target
+    return None
+
+
+def cpu_wait_s(pid: int) -> float:
+    """Return for how long the main thread of a process has waited for a free CPU, or 0 if that cannot be read."""
+    try:
+        return int(Path(f"/proc/{pid}/schedstat").read_bytes().split()[1]) / 1e9
+    except OSError, IndexError:
+        return 0.0
 
 
 def age_s(pid: int) -> float:

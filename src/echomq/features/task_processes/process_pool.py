@@ -14,10 +14,11 @@ A job that cannot get a process does not lose an attempt. It is *released*, whic
 import asyncio
 import contextlib
 import math
+import os
 import subprocess
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextvars import Context
 from typing import Any, Final, Protocol
 
@@ -28,7 +29,6 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.platforms import IS_WINDOWS, describe_unsupported
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
-from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.worker.attempt.outcome import DeferAction, EndAttempt, ReleaseAction
 from echomq.engine.worker.job_table import JobTable, TableField
@@ -45,6 +45,7 @@ from echomq.features.task_processes.ipc import (
 from echomq.features.task_processes.scaler import Scaler, ScalingOptions
 from echomq.features.task_processes.scaling import Cap
 from echomq.features.task_processes.subprocesses import (
+    Launch,
     available_cpus,
     current_directory,
 )
@@ -75,10 +76,10 @@ def locate_app(app: object) -> str | None:
 def check_process_tasks(registry: TaskRegistry) -> None:
     """Raise `InvalidTaskError` if a subprocess would be unable to import a process task, or `UsageError` on Windows."""
     for task in registry:
-        if task.definition.kind is not TaskKind.PROCESS:
+        if not task.definition.requires_process:
             continue
         if IS_WINDOWS:
-            feature = f'executor="process", which task {task.name} uses,'
+            feature = f"A task process, which task {task.name} needs,"
             raise UsageError(describe_unsupported(feature, "pass use_subprocesses=False to run it in a thread"))
         function = task.definition.function
         if (module := sys.modules.get(function.__module__)) is not None:
@@ -123,7 +124,8 @@ class _StartPause:
 class ProcessPool:
     """Runs jobs in up to `size` subprocesses, which are started on demand and reused.
 
-    A process is replaced after `max_jobs` jobs, and if a job is interrupted or closes a standard stream.
+    A process is replaced after `max_jobs` jobs, and if a job is interrupted, closes a standard stream or belongs to a
+    task with `reuse_process=False`.
 
     Args:
         size: The maximum number of processes.
@@ -135,6 +137,7 @@ class ProcessPool:
             new directory has taken its place.
         job_table: Shows whether the supervisor is replacing this worker process, and asks for that.
         code: The release that every process has to run. By default, a process imports whatever is on disk.
+        environ: The variables from before the import, which a process that imports the application needs as they were.
         options: The other limits of the pool's growth.
 
     Attributes:
@@ -156,6 +159,7 @@ class ProcessPool:
         on_directory_lost: Callable[[], None] | None = None,
         job_table: JobTable | None = None,
         code: CodeFiles | None = None,
+        environ: Mapping[str, str] | None = None,
         options: ScalingOptions | None = None,
     ) -> None:
         self.size = size
@@ -166,6 +170,7 @@ class ProcessPool:
         self._fork_server = fork_server
         self._setup_s = setup_s * max(1, size / available_cpus())
         self._max_jobs = max_jobs
+        self._environ = environ or {}
         self._directory = current_directory()
         self._on_directory_lost = on_directory_lost
         self._job_table = job_table
@@ -212,6 +217,11 @@ class ProcessPool:
         return not self._is_stopping and self._growth_pause.is_over
 
     @property
+    def forks_application(self) -> bool:
+        """Whether a new process inherits the imported application, and so starts at once."""
+        return self._fork_server is not None and self._fork_server.has_application
+
+    @property
     def unreachable(self) -> int:
         """How many of its `size` processes the pool cannot start, even if all of its jobs only wait."""
         if self._scaler.is_withholding:  # The idle processes are of no use to the jobs that wait.
@@ -240,19 +250,18 @@ class ProcessPool:
         """
         self._loads, self._expected_bytes = loads, expected_bytes
         self._scaler.start()
-        if any(load.is_exclusive for load in loads) and (reason := await self._scaler.explain_no_room(expected_bytes)):
+        if any(load.has_fallback for load in loads) and (reason := await self._scaler.explain_no_room(expected_bytes)):
             LOG.warning("Not starting a task process: %s.", reason)
             self._stop_exclusive()
         self._replenish()
         while self._starting and not self._is_stopping:
-            (task,), is_required = self._starting, not any(load.is_exclusive for load in self._current_loads())
+            (task,), is_required = self._starting, not any(load.has_fallback for load in self._current_loads())
             self._changed.clear()
             await self._changed.wait()
             if is_required and task.done() and (error := task.result()) is not None and not self.code.is_outdated:
                 raise EchoMQError(
                     f"{'The system refused to start a task process' if isinstance(error, EndAttempt) else error}."
-                    " Each task process imports the application again, so move what can only be done once,"
-                    " such as listening on a port, to a lifespan, and pass --processes 1."
+                    " Move what can only be done once, such as listening on a port, to a lifespan with `queues`."
                 )
         await self._scaler.measure()
 
@@ -349,7 +358,7 @@ class ProcessPool:
         """Take back a process that runs no job, and pass it to the next job unless it has to be replaced."""
         self.has_short_jobs = SYSTEM_CLOCK.monotonic() - process.sent_at < _SHORT_JOB_S
         # An interrupt raises an exception at any point of the task, which may have left the process's state corrupt.
-        is_spent = process.flags[SharedFlag.IS_INTERRUPTED] or not process.has_standard_streams
+        is_spent = process.flags[SharedFlag.IS_INTERRUPTED] or process.is_spent or not process.has_standard_streams
         if (process.needs_check and not self._scaler.check(process)) or self.busy > self.size:
             self._retire(process)
         elif is_spent or process.job_count == self._max_jobs:
@@ -442,7 +451,7 @@ class ProcessPool:
                 # An earlier job may have broken the process. A new process shows whether the import is at fault.
                 self._line[waiter], is_waiting = True, False
                 self._line.move_to_end(waiter, last=False)
-            elif is_waiting and waiter.load.is_exclusive and isinstance(error, EchoMQError | EndAttempt):
+            elif is_waiting and waiter.load.has_fallback and isinstance(error, EchoMQError | EndAttempt):
                 self._record_failed_start(error, self._exclusive_pause)
                 self._stop_exclusive(waiter.load)
                 error = EndAttempt(ReleaseAction())
@@ -510,7 +519,7 @@ class ProcessPool:
 
     def _current_loads(self) -> list[LoadRequest]:
         """Return what a new process imports: the known tasks that it can run, and that of the oldest waiting job."""
-        loads = [load for load in self._loads if self.can_run_exclusive or not load.is_exclusive]
+        loads = [load for load in self._loads if self.can_run_exclusive or not load.has_fallback]
         if self._line and (oldest := next(iter(self._line)).load).task_name not in {each.task_name for each in loads}:
             loads.append(oldest)
         return loads
@@ -545,7 +554,7 @@ class ProcessPool:
             self._handle_failed_start(error, loads)
             return error
         self._starting.discard(asyncio.current_task())
-        if any(load.is_exclusive for load in loads):
+        if any(load.has_fallback for load in loads):
             if not self.can_run_exclusive:
                 LOG.info("A task process has started, so tasks that name no executor run in task processes again")
             self.can_run_exclusive = True
@@ -560,7 +569,7 @@ class ProcessPool:
 
     def _handle_failed_start(self, error: BaseException, loads: Sequence[LoadRequest]) -> None:
         """Stop growing for a while. The waiting jobs are only affected if no other process is going to run them."""
-        exclusive = [load for load in loads if load.is_exclusive]
+        exclusive = [load for load in loads if load.has_fallback]
         ends_exclusive = exclusive and not (self.count and self.can_run_exclusive)
         self._record_failed_start(error, self._exclusive_pause if ends_exclusive else self._growth_pause)
         if self.count:
@@ -593,11 +602,11 @@ class ProcessPool:
 
     def _stop_exclusive(self, failed: LoadRequest | None = None) -> None:
         """Leave the tasks that name no executor to the worker process, until `maintain` gets a process for them."""
-        if failed is not None and not any(load.is_exclusive for load in self._loads):
+        if failed is not None and not any(load.has_fallback for load in self._loads):
             self._loads = [*self._loads, failed]
         self.can_run_exclusive = False
         self._scaler.start()  # It calls `maintain`. If no task declares a queue of this worker, `start` was not called.
-        for waiter in [each for each in self._line if each.load.is_exclusive]:
+        for waiter in [each for each in self._line if each.load.has_fallback]:
             del self._line[waiter]
             waiter.on_error(EndAttempt(ReleaseAction()))
         self._notify_listeners()
@@ -605,7 +614,8 @@ class ProcessPool:
     async def _load(self, request: LoadRequest, process: TaskProcess) -> TaskProcess:
         """Have a process import a task, and return the process. If this raises, the process has left the pool."""
         if self._checks_code and not process.loaded_tasks:
-            request = msgspec.structs.replace(request, expected_files=self.code.states)
+            states = self.code.states_for_fork() if process.has_inherited_app else self.code.states
+            request = msgspec.structs.replace(request, expected_files=states)
         try:
             result = await process.exchange(request)
         except BaseException:
@@ -616,7 +626,7 @@ class ProcessPool:
             self.code.record_check(result.changed_file, is_being_replaced=is_replaced)
         if result.changed_file is not None:
             self._retire(process)
-            if self._line and not any(waiter.load.is_exclusive for waiter in self._line):
+            if self._line and not any(waiter.load.has_fallback for waiter in self._line):
                 await asyncio.sleep(_SPAWN_RETRY_DELAY_S)
             raise _defer("the worker's files have changed")
         if result.error is not None:
@@ -624,9 +634,9 @@ class ProcessPool:
             self._retire(process)
             if isinstance(cause := rebuild_exception(result.error), InvalidTaskError):
                 raise cause
-            step = "The import or a lifespan" if request.is_exclusive else "The import"
-            raise EchoMQError(f"{step} failed in a task process: {type(cause).__name__}: {cause!s:.500}") from cause
-        if request.is_exclusive and process.flags[_IS_EXITING_LIFESPANS]:
+            problem = f"{type(cause).__name__}: {cause!s:.500}"
+            raise EchoMQError(f"The import or a lifespan failed in a task process: {problem}") from cause
+        if process.flags[_IS_EXITING_LIFESPANS]:
             self._retire(process)
             raise EchoMQError("A lifespan has failed in the background")
         if result.is_missing and request.task_name not in self.missing_tasks:
@@ -658,9 +668,10 @@ class ProcessPool:
         # Normally the process inherits the working directory. If a deployment has deleted that directory, use its path,
         # where a new directory may be by now.
         cwd = None if current_directory() else self._directory
+        launch = Launch({**os.environ, **self._environ}, cwd)
         try:
             process = await TaskProcess.start(
-                self._app_target, fork_server=self._fork_server, setup_s=self._setup_s, cwd=cwd
+                self._app_target, fork_server=self._fork_server, setup_s=self._setup_s, launch=launch
             )
         except OSError as error:
             hint = "Check the limits on open files, processes and memory (`ulimit -a`)."

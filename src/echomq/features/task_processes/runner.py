@@ -54,7 +54,7 @@ class PoolRunner:
         self.needs_results = bool(resources.middleware.hooks("on_success"))
         self._retry_defaults = RetryDefaults(resources.options.max_attempts, resources.options.retry_backoff)
         self._middleware = resources.middleware.origins(*TASK_PROCESS_HOOKS)
-        self._lifespans_s = resources.lifespan_resources.shared_setup_s
+        self._lifespans_s = resources.lifespans_s
         self._loads: dict[str, LoadRequest] = {}
 
     def create(self, job: ActiveJob, invoker: Invoker, events: ProcessEvents) -> "ProcessAttempt":
@@ -138,6 +138,7 @@ class ProcessAttempt:
             self._watch_reports(process)
         process.send(request, self)
         process.job_count += 1
+        process.is_spent = not self.load.reuses_process
         self._is_sent = True
 
     def interrupt(self, reason: StopReason) -> None:
@@ -191,7 +192,7 @@ class ProcessAttempt:
             return
         if self._expiry is not None:
             self._cancel_expiry()
-        self._events.on_ready(self._job)
+        self._events.on_ready(self._job, self._invoker)
 
     def on_result(self, result: RunResult) -> None:
         """Free the process first, so that it runs its next job while the executor ends this one."""
@@ -204,6 +205,7 @@ class ProcessAttempt:
         if not result.has_standard_streams:
             message = "Replacing task process %d after job %s: the task closed a standard stream"
             LOG.warning(message, process.pid, job.job_id)
+        process.cpu_time = result.cpu_time or 0.0
         if result.kept is None:
             self._runner.pool.release(process)
         else:

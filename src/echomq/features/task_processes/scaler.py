@@ -5,6 +5,8 @@ line. While jobs are in the line, the scaler samples what the running jobs do. I
 
 Giving a task to a process that has never run it is growth too, because the task may load a model there. Unless the task
 has proved light, its jobs are *held* in the line, beside idle processes, until the scaler has found room.
+
+If new processes are forks of the application, the pool grows without sampling for the tasks whose jobs mostly wait.
 """
 
 import asyncio
@@ -39,6 +41,8 @@ _SHORT_JOBS_PER_PROCESS: Final = 4
 _MAX_BYTES_GAINED_PER_S: Final = 20 * MIB
 _MAX_LIGHT_BYTES: Final = 16 * MIB
 """A task whose first job adds no more than this to its process may run in any process."""
+_MIN_WAIT_S: Final = 0.02
+"""A shorter job may only have waited for the worker process."""
 _MEMORY_INTERVAL_S: Final = 1.0
 _MAX_MEASUREMENT_AGE_S: Final = 10.0
 """A full measurement is slow, so it is only repeated sooner than this if a process has changed its resident size."""
@@ -47,13 +51,14 @@ _MEMORY_PAUSE_FACTOR: Final = 20
 _THREAD_CURE: Final = 'give thread-safe tasks executor="thread"'
 _CAP_MESSAGES: Final = {
     Cap.CPUS: "their jobs keep the CPUs busy. --process-pool-size N overrides this",
+    Cap.GPU: f"a process holds a GPU. Pass --process-pool-size N to copy it anyway, or {_THREAD_CURE}",
     Cap.PROCESS_SIZE: (
         "a process takes {needed} MiB, which is more than {largest} MiB."
         f" Pass --process-pool-size N to copy it anyway, or {_THREAD_CURE}"
     ),
     Cap.FREE_MEMORY: (
         "another process may take {needed} MiB of the {free} MiB that are free, which leaves too little."
-        f" Add memory, pass --preload, or {_THREAD_CURE}"
+        f" Add memory, or {_THREAD_CURE}"
     ),
     Cap.MAX_MEMORY: f"another process may take {{needed}} MiB, which exceeds --max-memory. Raise it, or {_THREAD_CURE}",
     Cap.OPEN_FILES: f"the worker process would run short of open files. Raise `ulimit -n`, or {_THREAD_CURE}",
@@ -93,6 +98,10 @@ class ScaledPool(Protocol):
     @property
     def may_grow(self) -> bool:
         """Whether further processes may be started at all."""
+
+    @property
+    def forks_application(self) -> bool:
+        """Whether a new process starts at once."""
 
     async def add(self, count: int) -> None:
         """Start processes, and wait until each is ready or has failed."""
@@ -136,6 +145,7 @@ class _Usage:
     tasks: set[str] = field(default_factory=set)  # Those that it was assigned before they had proved light.
     first_job: _FirstJob | None = None  # Until that job has ended.
     is_surplus: bool = False
+    cpu_wait_s: float = 0.0  # At the latest `check`.
     seen_job_count: int = 0
     used_at: float = field(default_factory=SYSTEM_CLOCK.monotonic)
 
@@ -168,11 +178,13 @@ class Scaler:
         self._usage: dict[TaskProcess, _Usage] = {}
         self._measured_tasks: set[str] = set()
         self._task_bytes: dict[str, int] = {}  # The most that a task's first job has left in a process.
+        self._idling_tasks: set[str] = set()  # Their latest checked job has mostly waited, and has opened no GPU.
         self._permits: Counter[str] = Counter()  # How many further processes each task may be assigned.
         self._growing_for: Collection[str] = ()
         self._refused_at: dict[str, float] = {}  # When there last was no room for a task in another process.
         self._process_bytes = 0
         self._uncopied_bytes: int | None = None  # How much larger this process is than a task process.
+        self._imports_gpu = False  # Whether every process opens a GPU when it starts, as this one has.
         self._is_full = False  # Whether the cap applies to every job, so that claiming further jobs is pointless.
         self._logged: set[Cap | str | None] = set()
         self._measured_at = self._next_decision_at = -math.inf
@@ -197,7 +209,8 @@ class Scaler:
 
     def add(self, process: TaskProcess) -> None:
         """Begin to watch a process that has become ready."""
-        self._usage[process] = _Usage(machine.resident_bytes(process.pid), started_for=self._growing_for)
+        size, cpu_wait_s = machine.resident_bytes(process.pid), machine.cpu_wait_s(process.pid)
+        self._usage[process] = _Usage(size, started_for=self._growing_for, cpu_wait_s=cpu_wait_s)
         self.start()
 
     def remove(self, process: TaskProcess) -> None:
@@ -222,6 +235,7 @@ class Scaler:
         usage.resting_resident_bytes = machine.resident_bytes(process.pid)
         self._measured_tasks.add(process.task_name)
         self._end_first_job(process, usage)
+        self._classify_job(process, usage)
         self._publish()
         return not usage.is_surplus or len(self._usage) == 1
 
@@ -234,6 +248,7 @@ class Scaler:
         """Return why a first process does not fit, if it does not. By default, it is as large as this process."""
         resident = machine.resident_bytes(os.getpid())
         if self._uncopied_bytes is None:  # Measure only once. Jobs that run in this process may load a model later.
+            self._imports_gpu = expected_bytes is None and machine.find_gpu(os.getpid()) is not None
             self._uncopied_bytes = resident - (expected_bytes or await run_in_thread(measure_own_size))
         self._process_bytes = max(self._process_bytes if self._usage else 0, resident - self._uncopied_bytes)
         memory = await self._read_memory()
@@ -283,10 +298,24 @@ class Scaler:
             return
         gain = max(self._task_bytes.get(job.task, 0), usage.resting_resident_bytes - job.resident_bytes)
         self._task_bytes[job.task] = gain
-        if gain <= _MAX_LIGHT_BYTES:
+        if gain <= _MAX_LIGHT_BYTES and machine.find_gpu(process.pid) is None:
             self.light_tasks.add(job.task)
         else:
             self.light_tasks.discard(job.task)
+
+    def _classify_job(self, process: TaskProcess, usage: _Usage) -> None:
+        """Note whether the job that has just ended has mostly waited. A wait for a CPU counts as computing."""
+        before_s, usage.cpu_wait_s = usage.cpu_wait_s, machine.cpu_wait_s(process.pid)
+        computed_s = process.cpu_time + usage.cpu_wait_s - before_s
+        elapsed_s = SYSTEM_CLOCK.monotonic() - process.sent_at
+        if process.job_count and elapsed_s > max(_MIN_WAIT_S, 2 * computed_s) and not machine.find_gpu(process.pid):
+            self._idling_tasks.add(process.task_name)
+        else:
+            self._idling_tasks.discard(process.task_name)
+
+    def _holds_gpu(self, task: str | None = None) -> bool:
+        """Return whether any process has a GPU open, or any process that has run this task."""
+        return any(machine.find_gpu(each.pid) for each, usage in self._usage.items() if task in (None, *usage.tasks))
 
     def _read_gains(self) -> dict[tuple[str, int], int]:
         """Return what each running first job has added to its process so far, by task and process id."""
@@ -321,16 +350,17 @@ class Scaler:
             if name not in self._task_bytes:
                 sizes[name] = max(sizes.get(name, 0), gain)
         wanted = scaling.GROWTH_FACTOR * self._count_processes(task)
-        if not wanted or (needed := sizes.get(task, 0)) <= _MAX_LIGHT_BYTES:
+        needed, holds_gpu = sizes.get(task, 0), self._holds_gpu(task)
+        if not wanted or (needed <= _MAX_LIGHT_BYTES and not holds_gpu):
             return wanted
         if SYSTEM_CLOCK.monotonic() < self._refused_at.get(task, -math.inf) + _MEMORY_INTERVAL_S:  # Measuring is slow.
             return 0
         unloaded = sum(max(0, sizes[name] - gain) for (name, _), gain in gains.items())
         await self.measure()
-        _, free, allowed, _ = await self._read_memory()
-        memory = Memory(
-            needed, None if free is None else max(0, free - unloaded), None if allowed is None else allowed - unloaded
-        )
+        _, free, allowed, *_ = await self._read_memory()
+        free = None if free is None else max(0, free - unloaded)
+        allowed = None if allowed is None else allowed - unloaded
+        memory = Memory(needed, free, allowed, holds_gpu=holds_gpu)
         room = scaling.find_room(memory, copies_large=self._options.is_size_chosen, wanted=wanted)
         if room.cap is None:
             self._refused_at.pop(task, None)
@@ -348,11 +378,21 @@ class Scaler:
         try:
             samples = _SAMPLES_BEFORE_GROWTH
             while self._usage and self._pool.count < self._pool.size and self._pool.may_grow and not self._is_full:
+                if await self._grow_at_once():
+                    continue
                 if (running := await self._sample(samples)) is None:
                     return
                 samples = _SAMPLES_BETWEEN_STEPS if await self._grow(running) else _SAMPLES_BEFORE_GROWTH
         finally:
             self._watching = None
+
+    async def _grow_at_once(self) -> bool:
+        """Add forks for the waiting jobs if those are known to need little CPU, and return whether there were any."""
+        waiting = self._pool.waiting_tasks
+        if not (waiting and self._pool.forks_application and self._idling_tasks.issuperset(waiting)):
+            return False
+        busy = self._usage.keys() - self._pool.idle
+        return await self._grow({process: RunningJob(process.task_name, computing=0.0) for process in busy})
 
     async def _sample(self, needed: int) -> dict[TaskProcess, RunningJob] | None:
         """Describe the running jobs once other jobs have kept waiting. Returns None if those have stopped waiting."""
@@ -528,7 +568,8 @@ class Scaler:
         if table is not None and table[TableField.IS_BEING_REPLACED] and not table[TableField.REPLACEMENT_HAS_FAILED]:
             reserved += 2 * self._process_bytes  # For the new worker process and its first task process.
         files = machine.count_spare_files() if self._usage else None  # The reserve must not prevent the first process.
-        return Memory(self._process_bytes, None if free is None else max(0, free - reserved), allowed, files)
+        free = None if free is None else max(0, free - reserved)
+        return Memory(self._process_bytes, free, allowed, files, self._imports_gpu or self._holds_gpu())
 
 
 def measure_own_size() -> int:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from echomq.features.task_processes.machine import MIB
 
 MAX_PROCESS_BYTES: Final = 512 * MIB
-"""A larger process is not copied. It probably holds a model, possibly on a GPU, whose free memory is unknown."""
+"""A larger process is not copied. It probably holds a model."""
 GROWTH_FACTOR: Final = 2
 """One step adds at most this many processes for each existing one, so that a short burst starts few."""
 LONG_JOB_S: Final = 1.0
@@ -26,6 +26,7 @@ class Cap(Enum):
     """Why a pool does not grow, although it is below its upper bound."""
 
     CPUS = auto()
+    GPU = auto()
     PROCESS_SIZE = auto()
     FREE_MEMORY = auto()
     MAX_MEMORY = auto()
@@ -60,12 +61,14 @@ class Memory(NamedTuple):
         free_bytes: What is free in the container or the machine. None if that cannot be read.
         allowed_bytes: What is left of `--max-memory`, which is negative above the limit. None without the option.
         spare_files: How many more files the worker process may open for the pool. None if that is not limited.
+        holds_gpu: Whether a new process would probably open a GPU, whose free memory is unknown.
     """
 
     process_bytes: int
     free_bytes: int | None = None
     allowed_bytes: int | None = None
     spare_files: int | None = None
+    holds_gpu: bool = False
 
     @property
     def reserve_bytes(self) -> int:
@@ -125,11 +128,13 @@ def find_room(
     """Return how many of the `wanted` processes fit.
 
     What a running job holds says nothing about the size of a new process, unless a job of the same task is waiting for
-    that process. `copies_large` turns off the limit of `MAX_PROCESS_BYTES`.
+    that process. `copies_large` turns off the limits for a GPU and for `MAX_PROCESS_BYTES`.
     """
     similar = [job for job in running if job.task in waiting]
     needed = max(1, memory.process_bytes, *(job.size_bytes for job in similar))
     lasting = max(0, memory.process_bytes, *(job.size_bytes for job in similar if job.is_first))
+    if memory.holds_gpu and not copies_large:
+        return Room(0, Cap.GPU, needed)
     if lasting > MAX_PROCESS_BYTES and not copies_large:
         return Room(0, Cap.PROCESS_SIZE, lasting)
     spare = None if memory.free_bytes is None else memory.free_bytes - memory.reserve_bytes

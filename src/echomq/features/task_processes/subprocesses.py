@@ -234,18 +234,31 @@ def kill_own_group() -> None:
 
 
 def kill_session(leader: int) -> None:
-    """Kill every process in a session. `killpg` alone would miss children in their own process groups."""
+    """Kill every process in a session. `killpg` alone would miss children in their own process groups.
+
+    The resource tracker of `multiprocessing` is spared. When the others have died, it frees their shared memory and
+    semaphores, and exits.
+    """
+    handled = set(filter(_is_resource_tracker, _session_members(leader) - {leader}))
     with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(leader, signal.SIGKILL)
-    killed = {leader}
+        (os.kill if handled else os.killpg)(leader, signal.SIGKILL)
+    handled.add(leader)
     for _ in range(_MAX_KILL_PASSES):  # A process can start another one just before it dies.
-        survivors = _session_members(leader) - killed
-        if not survivors:
+        if not (survivors := _session_members(leader) - handled):
             return
         for pid in survivors:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.kill(pid, signal.SIGKILL)
-        killed |= survivors
+        handled |= survivors
+
+
+def _is_resource_tracker(pid: int) -> bool:
+    import psutil  # noqa: PLC0415 - as below
+
+    try:
+        return any("resource_tracker import main" in argument for argument in psutil.Process(pid).cmdline())
+    except Exception:  # It has exited, or /proc is restricted.
+        return False
 
 
 def _session_members(leader: int) -> set[int]:

@@ -119,6 +119,9 @@ class TaskProcess(asyncio.Protocol):
         sent_at: The monotonic time of the latest request.
         task_name: The task of its latest job.
         needs_check: Whether the pool's scaler wants to measure the process before its next job.
+        has_inherited_app: Whether it is a fork of the imported application.
+        cpu_time: The CPU time of its latest job, in seconds.
+        is_spent: Whether it has been sent a job that must be its last.
     """
 
     def __init__(self, child: ChildInterpreter | ForkedChild, flags: mmap.mmap, setup_s: float) -> None:
@@ -130,6 +133,9 @@ class TaskProcess(asyncio.Protocol):
         self.sent_at = -math.inf
         self.task_name = ""
         self.needs_check = True
+        self.has_inherited_app = False
+        self.cpu_time = 0.0
+        self.is_spent = False
         self._popen = child.popen
         self._liveness_pipe = child.liveness_pipe
         self._loop = asyncio.get_running_loop()
@@ -143,7 +149,7 @@ class TaskProcess(asyncio.Protocol):
 
     @classmethod
     async def start(
-        cls, app_target: str | None, *, fork_server: ForkClient | None, setup_s: float, cwd: str | None
+        cls, app_target: str | None, *, fork_server: ForkClient | None, setup_s: float, launch: Launch
     ) -> Self:
         """Start a process. Raises `OSError` if the system is out of resources."""
         main_module = sys.modules["__main__"]
@@ -157,13 +163,14 @@ class TaskProcess(asyncio.Protocol):
             stack.callback(os.close, flags_fd)
             os.ftruncate(flags_fd, SHARED_CRASH_DUMP.stop)
             flags = mmap.mmap(flags_fd, 0)
-            forked = None if fork_server is None else await fork_server.fork_task_process(flags_fd, cwd)
+            forked = None if fork_server is None else await fork_server.fork_task_process(flags_fd, launch)
+            has_application = bool(forked and fork_server and fork_server.has_application)
             child = forked or ChildInterpreter(
                 f"{__package__}.child.process_main:main",
                 PROCESS_MARKER,
                 {**kwargs, "flags_fd": flags_fd},
                 pass_fds=[flags_fd],
-                launch=Launch(cwd=cwd),
+                launch=launch,
             )
         with contextlib.ExitStack() as on_failure:
             on_failure.enter_context(child.socket)
@@ -174,6 +181,7 @@ class TaskProcess(asyncio.Protocol):
                 lambda: cls(child, flags, setup_s), sock=child.socket
             )
             on_failure.pop_all()
+        process.has_inherited_app = has_application
         return process
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -250,7 +258,6 @@ class TaskProcess(asyncio.Protocol):
         TASK_PROCESS_BYTES.pop(self.pid, None)
         self._monitor.cancel()
         self._kill()
-        self._liveness_pipe.close()
         with contextlib.suppress(RuntimeError):  # The event loop is already closed.
             self._transport.close()
 
@@ -278,12 +285,14 @@ class TaskProcess(asyncio.Protocol):
 
         Raises `subprocess.TimeoutExpired` after `timeout` seconds.
         """
-        self._popen.wait(timeout)
+        with contextlib.closing(self._liveness_pipe):  # Any sooner, the kernel would kill what `kill_session` spares.
+            self._popen.wait(timeout)
 
     async def await_finished(self) -> None:
         """Asynchronous version of `wait_finished`."""
-        while self._popen.poll() is None:  # noqa: ASYNC110 - there is no portable exit notification
-            await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
+        with contextlib.closing(self._liveness_pipe):
+            while self._popen.poll() is None:  # noqa: ASYNC110 - there is no portable exit notification
+                await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
 
     def interrupt(self, reason: StopReason) -> None:
         """Ask the process to stop its running job, as for a timeout or a cancellation. Implements `JobProcess`."""

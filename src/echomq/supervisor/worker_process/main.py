@@ -12,7 +12,7 @@ job that may have crashed a process, and therefore runs alone. *Siblings* are th
 
 With `--preload`, the first process forks a *fork server* after the import. Later worker processes and all task
 processes are forks of that server, and start in `_Preloaded` instead of `main`. Otherwise the task
-processes are forks of a *template*, which this process forks before step 1.
+processes are forks of a *template*, which this process forks before or after the import (`template.py`).
 """
 
 import asyncio
@@ -20,11 +20,12 @@ import atexit
 import contextlib
 import gc
 import os
+import re
 import signal
 import socket
 import sys
 import threading
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -48,7 +49,6 @@ from echomq.app import EchoMQ, state_of
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.engine.session.connections import mark_worker_process
-from echomq.engine.worker.execution.features import needs_task_process
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.isolation import Isolation, SupervisedCommand, join_command
 from echomq.engine.worker.execution.programs import PROGRAMS
@@ -59,19 +59,19 @@ from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.siblings.table import Siblings, SiblingTable
 from echomq.engine.worker.telemetry.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError, ValidationError
-from echomq.features.task_processes.child import process_main
+from echomq.features.task_processes import machine
 from echomq.features.task_processes.code_files import CodeFiles
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
+from echomq.features.task_processes.fork_check import ForkCheck
 from echomq.features.task_processes.fork_server import ForkClient, start_fork_server
 from echomq.features.task_processes.open_files import flush_all_files
 from echomq.features.task_processes.scaler import ScalingOptions
 from echomq.features.task_processes.subprocesses import (
-    SETUP_HOOK_VARIABLE,
     exit_with_parent,
     kill_on_hangup,
     set_process_index,
 )
-from echomq.features.task_processes.template import Template, start_template
+from echomq.features.task_processes.template import Template, fork_application, run_forked_task_process, start_template
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
@@ -106,7 +106,7 @@ from echomq.supervisor.worker_process.monitors import (
 from echomq.supervisor.worker_process.shutdown import ExitReason, ForceExitTimer
 from echomq.supervisor.worker_process.worker import CommandLineWorker
 from echomq.wiring import backend  # noqa: F401 - the app would import it later, when nothing runs beside it
-from echomq.wiring.consumers import consumed_keys, poll_scale
+from echomq.wiring.consumers import consumed_keys, has_process_jobs, poll_scale
 from echomq.wiring.worker import Supervision
 
 _TASK_CANCEL_TIMEOUT_S: Final = 1.0
@@ -124,12 +124,20 @@ class _Start(NamedTuple):
     files: ProcessFiles
     assignment: Assignment
 
+    @property
+    def private_fds(self) -> list[int]:
+        """The descriptors that a fork server must not keep."""
+        files = self.files
+        return [self.socket_fd, self.liveness_fd, files.table, files.siblings, files.lock, files.crash]
+
 
 class _Import(NamedTuple):
-    """The application, and how long it took to import."""
+    """The application, how long it took to import, the queues to consume, and the environment before the import."""
 
     app: EchoMQ
     seconds: float
+    queues: Mapping[str, int]
+    environ: Mapping[str, str]
     fork_server_pid: int | None = None
     template: Template | None = None
     code: CodeFiles | None = None
@@ -160,19 +168,11 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
     mark_worker_process()
     atexit.register(flush_all_files, os.getpid())  # Registered before the application's hooks, so it runs after them.
-    started_at = SYSTEM_CLOCK.monotonic()
     # An import error is kept for `_run` to report, because the control channel is only set up after the fork.
     imported: _Import | BaseException
     try:
-        code = None if config.preload else CodeFiles(Path.cwd() if config.reload else None)
-        app = load_app(config.app)
-        if code is not None:
-            code.record_import()
-        imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, template=template, code=code)
-        if config.preload:
-            # Check before the fork too, because the fork server could not run with monkey patches either.
-            _exit_if_patched(start)
-            imported = imported._replace(fork_server_pid=_start_fork_server(start, imported))
+        imported = _import_application(start, template)
+        template = imported.template
     except BaseException as error:
         imported = error
     _exit_if_patched(start)
@@ -181,6 +181,36 @@ def main(socket_fd: int, liveness_fd: int) -> int:
     finally:
         if template is not None:
             template.close()
+
+
+def _import_application(start: _Start, template: Template | None) -> _Import:
+    """Import the application, and leave behind the process from which the task processes will be forked."""
+    config, environ, started_at = start.assignment.config, dict(os.environ), SYSTEM_CLOCK.monotonic()
+    code = None if config.preload else CodeFiles(Path.cwd() if config.reload else None)
+    check = None
+    if template is not None and config.preload is None and config.options.process_pool_size != 0:
+        with contextlib.suppress(OSError):  # /proc is restricted.
+            check = ForkCheck()
+    with contextlib.nullcontext() if check is None else check.imports.watch():
+        app = load_app(config.app)
+    if code is not None:
+        code.record_import()
+    queues = select_queues(app, config.queues)
+    imported = _Import(app, SYSTEM_CLOCK.monotonic() - started_at, queues, environ, code=code)
+    _exit_if_patched(start)  # A fork server could not run with monkey patches either.
+    if config.preload:
+        return imported._replace(fork_server_pid=_start_fork_server(start, imported))
+    if template is None or not has_process_jobs(app, queues, config.options):
+        if template is not None:
+            template.close()
+        return imported
+    if check is not None:
+        modules = [config.app, environ.get("DJANGO_SETTINGS_MODULE", "")]
+        modules += [task.definition.function.__module__ for task in app.registry]
+        check.imports.packages = {re.split(r"[.:]", module)[0] for module in filter(None, modules)}
+        ProcessHooks(state_of(app).middleware).close_connections()
+        template = fork_application(check, template, config.app, start.private_fds)
+    return imported._replace(template=template)
 
 
 def _decode_assignment(data: bytes, socket_fd: int) -> Assignment:
@@ -271,9 +301,7 @@ class _Preloaded(NamedTuple):
             return WorkerExitCode.FAILED
 
     def run_task_process(self, socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
-        # The hook would configure logging again, and so undo the application's setup, which the fork has inherited.
-        os.environ.pop(SETUP_HOOK_VARIABLE, None)
-        process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=self.target)
+        run_forked_task_process(socket_fd, liveness_fd, flags_fd, self.target)
         return WorkerExitCode.OK
 
 
@@ -281,9 +309,13 @@ def _start_fork_server(start: _Start, imported: _Import) -> int:
     files, preloaded = start.files, _Preloaded(imported, start.assignment.config.app)
     assert files.fork_client is not None
     assert files.fork_server is not None
-    private_fds = [start.socket_fd, start.liveness_fd, files.table, files.siblings, files.lock, files.crash]
+    if (device := machine.find_gpu(os.getpid())) is not None:
+        raise ValidationError(
+            f"--preload cannot fork the application, because the import has opened the GPU {device}, which a fork"
+            " cannot use. Remove --preload, or move the code that uses the GPU into a lifespan."
+        )
     ProcessHooks(state_of(imported.app).middleware).close_connections()
-    pid = start_fork_server(files.fork_server, [*private_fds, files.fork_client], preloaded)
+    pid = start_fork_server(files.fork_server, [*start.private_fds, files.fork_client], preloaded)
     # Warn about threads, which a fork does not inherit. Count them after the fork, because libraries that are prepared
     # for a fork, such as OpenBLAS, stop their threads for it.
     count = threading.active_count() - 1
@@ -319,12 +351,10 @@ class _WorkerProcess:
         self._timer = timer
         self._channel = channel
         self._table = JobTable(start.files.table)
-        self._siblings = Siblings(SiblingTable(start.files.siblings), start.assignment.position)
+        siblings = Siblings(SiblingTable(start.files.siblings), start.assignment.position)
         self._supervisor_pid = start.assignment.supervisor_pid
-        self._queues = select_queues(self._app, config.queues)
+        self._queues = imported.queues
         self._template = imported.template
-        if self._template is not None and not self._needs_task_processes():
-            self._template.close()
         self._command = SupervisedCommand(start.files.lock, self._table)
         self._isolation = Isolation(self._command)
         supervision = Supervision(
@@ -339,13 +369,16 @@ class _WorkerProcess:
             on_control=channel.send,
             isolation=self._isolation,
             code=imported.code,
+            environ=imported.environ,
             scaling=ScalingOptions(
                 max_memory_bytes=config.max_memory_bytes,
                 supervisor_pid=start.assignment.supervisor_pid,
-                worker_processes=config.processes or 1,
+                worker_processes=config.processes,
             ),
         )
-        self._worker = CommandLineWorker(self._app, self._queues, config, supervision, self._siblings)
+        self._worker = CommandLineWorker(
+            self._app, self._queues, config, supervision, siblings if config.processes > 1 else None
+        )
         self._health = HealthMonitor(
             self._app, self._worker, stall_ms=config.stall_ms(poll_scale(self._app, self._queues))
         )
@@ -353,10 +386,6 @@ class _WorkerProcess:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._handed_over = asyncio.Event()
         self._has_reported = False
-
-    def _needs_task_processes(self) -> bool:
-        tasks = [task.definition for task in self._app.registry if task.definition.queue in self._queues]
-        return any(needs_task_process(task, is_pooled=self._config.processes is None) for task in tasks)
 
     def run(self) -> WorkerExitCode:
         self._timer.limit_worker_shutdown(self._worker, self._config)

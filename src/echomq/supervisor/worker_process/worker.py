@@ -65,7 +65,7 @@ class CommandLineWorker(ManagedWorker):
             use_subprocesses=not config.single_process,
         )
         self._supervision = supervision
-        self._prefers_task_processes = supervision is not None and config.processes is None
+        self._prefers_task_processes = supervision is not None and options.process_pool_size != 0
         self._ends_process = True
         self._siblings = siblings
 

@@ -36,7 +36,7 @@ def test_default_options() -> None:
         f"{__name__}.sync_task",
         "default",
         None,
-        TaskKind.THREAD,
+        TaskKind.SYNC,
         1,
     )
     assert (task.timeout_ms, task.result_ttl_ms, task.expires_in_ms, task.encoding) == (None, None, None, "json")
@@ -68,7 +68,7 @@ def test_options_are_normalized() -> None:
         "mail.sync_task",
         "mail",
         "acme",
-        TaskKind.PROCESS,
+        TaskKind.SYNC,
         3,
     )
     assert (task.timeout_ms, task.result_ttl_ms, task.expires_in_ms) == (1_500, 86_400_000, 60_000)
@@ -104,10 +104,10 @@ def async_wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
     [
         (coroutine, TaskKind.COROUTINE),
         (generator, TaskKind.GENERATOR),
-        (sync_task, TaskKind.THREAD),
+        (sync_task, TaskKind.SYNC),
         (wrapped(coroutine), TaskKind.COROUTINE),
         (wrapped(generator), TaskKind.GENERATOR),
-        (wrapped(sync_task), TaskKind.THREAD),
+        (wrapped(sync_task), TaskKind.SYNC),
         (async_wrapped(sync_task), TaskKind.COROUTINE),
         (async_wrapped(generator), TaskKind.COROUTINE),
     ],
@@ -274,7 +274,7 @@ def test_return_type_is_not_checked_if_results_are_discarded() -> None:
 
 def test_repr_and_location() -> None:
     definition = define_task(sync_task, {"queue": "mail"})
-    assert repr(definition) == f"TaskDefinition('{__name__}.sync_task', queue='mail', thread)"
+    assert repr(definition) == f"TaskDefinition('{__name__}.sync_task', queue='mail', sync)"
     assert definition.location == f"{__file__}:{sync_task.__code__.co_firstlineno}"
 
 
@@ -320,8 +320,17 @@ def test_hard_timeout_cannot_precede_timeout() -> None:
 
 def test_default_executor_applies_only_to_sync_tasks_without_their_own() -> None:
     task = EchoMQ("valkey://127.0.0.1:1", task_defaults={"executor": "process"}).task
-    assert task(sync_function).definition.kind is TaskKind.PROCESS
-    assert task(name="threaded", executor="thread")(sync_function).definition.kind is TaskKind.THREAD
+    assert task(sync_function).definition.requires_process
+    assert not task(name="threaded", executor="thread")(sync_function).definition.is_exclusive
+
+
+def test_only_a_task_with_a_process_of_its_own_can_refuse_to_reuse_it() -> None:
+    task = EchoMQ("valkey://127.0.0.1:1", task_defaults={"reuse_process": False}).task
+    definition = task(sync_function).definition
+    assert (definition.reuses_process, definition.requires_process, definition.is_interruptible) == (False, True, False)
+    assert task(name="threaded", executor="thread")(sync_function).definition.reuses_process
+    with pytest.raises(InvalidTaskError, match="reuse_process"):
+        task(name="refused", executor="thread", reuse_process=False)(sync_function)
     assert task(coroutine).definition.kind is TaskKind.COROUTINE
 
 

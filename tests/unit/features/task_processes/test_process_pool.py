@@ -238,10 +238,10 @@ class TestForks:
                 assert await get_pid(pool) == pid
 
     @pytest.mark.slow
-    async def test_update_from_fork_is_rejected(self) -> None:
+    async def test_update_from_fork_does_not_use_the_channel(self) -> None:
         updates: list[UpdateRequest] = []
         async with open_pool() as pool:
-            assert "from a forked process" in await run(pool, request_for(cpu_tasks.report_from_fork), updates)
+            assert await run(pool, request_for(cpu_tasks.report_from_fork), updates) == ""
         assert {update.data for update in updates} == {b'{"fraction":0.5}'}
 
     @pytest.mark.slow

@@ -123,8 +123,8 @@ def worker(
         typer.Option(
             envvar="ECHOMQ_PROCESSES",
             metavar="N|auto",
-            help="With `auto`, each `def` job gets a task process, from a pool that grows on demand. With N, exactly N"
-            " worker processes run the jobs, and each runs one job at a time of the `def` tasks that name no executor.",
+            help="The number of worker processes, which run async and thread tasks. They share the slots and the"
+            " limit on task processes. `auto` is one.",
         ),
     ] = "auto",
     single_process: Annotated[
@@ -267,7 +267,8 @@ def worker(
         typer.Option(
             envvar="ECHOMQ_PROCESS_POOL_SIZE",
             help="Maximum task processes, which start on demand. Defaults to --concurrency,"
-            " or fewer if the jobs keep the CPUs busy or a process takes more than 512 MiB.",
+            " or fewer if the jobs keep the CPUs busy or a process holds a GPU or takes more than 512 MiB."
+            " With 0, every job runs in a worker process.",
         ),
     ] = None,
     max_jobs_per_child: Annotated[
@@ -277,14 +278,15 @@ def worker(
         ),
     ] = None,
     preload: Annotated[
-        bool,
+        bool | None,
         typer.Option(
-            "--preload",
+            "--preload/--no-preload",
             envvar="ECHOMQ_PRELOAD",
-            help="Import the application once, and fork the worker processes and task processes."
-            " They then share its memory, but lack its threads.",
+            show_default=False,
+            help="On Linux, task processes are forks of the imported application if a check finds that safe. --preload"
+            " skips the check, and forks the worker processes too. With --no-preload, each process imports it.",
         ),
-    ] = False,
+    ] = None,
     log_format: Annotated[
         LogFormat,
         typer.Option(

@@ -214,7 +214,7 @@ class ActionChooser:
         request = None if job.phase in (Phase.WAITING, Phase.STARTING) else job.request
         policy = _DEFAULT_POLICY if request is None else request.definition.policy
         is_crash = issubclass(type(error), TaskProcessExitedError)
-        if is_crash and request is not None and request.definition.is_exclusive:
+        if is_crash and request is not None:
             # As after a crash of the worker process, `retry_on`, `backoff` and the like have no say.
             policy = RetryPolicy(
                 max_attempts=policy.attempt_limit(self._retry_defaults.max_attempts), backoff=_NO_BACKOFF
@@ -237,10 +237,9 @@ class ActionChooser:
         if job.starts_once and isinstance(action, RetryAction | BuryAction):
             action = replace(action, error=f"interrupted: {action.error}")
         action = action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
-        is_fatal = type(action) is BuryAction or (type(action) is RetryAction and job.is_last_attempt)
         # SIGKILL usually means that memory ran out, which other jobs may have caused, unless this job ran alone as a
-        # suspect. Count the crash, but no attempt. With `executor="process"`, only the last attempt is spared.
-        if was_killed and not (job.is_suspect or job.starts_once) and (is_fatal or not job.is_process_task):
+        # suspect. Count the crash, but no attempt.
+        if was_killed and not (job.is_suspect or job.starts_once):
             return ReleaseAction(crashed=True)
         return action
 

@@ -169,10 +169,10 @@ class Injector:
                 f" a lifespan that is annotated `-> Iterator[{cls.__name__}]`. For a new instance in each attempt, pass"
                 f" a function, as in `Depends(lambda: {cls.__name__}())`."
             )
-        if definition.kind is TaskKind.PROCESS:
+        if definition.requires_process and (resource is None or resource.queues):
             raise TypeError(
-                "depends on a lifespan resource, which a process task cannot access from its subprocess."
-                " Use a provider function instead."
+                f"always runs in a task process, but depends on {cls.__name__}, which a lifespan with `queues` only"
+                " provides in the worker process. Let the task run there, or remove the lifespan's `queues`."
             )
         if resource is not None and resource.lifespan and resource.queues and definition.queue not in resource.queues:
             raise TypeError(
@@ -191,7 +191,7 @@ class Injector:
         if not callable(function):
             raise TypeError("has a dependency override that is not callable. Use `lambda: value` instead of the value.")
         provider = self._providers.setdefault(function, _Provider(function))
-        if provider.is_async and kind in (TaskKind.THREAD, TaskKind.PROCESS):
+        if provider.is_async and kind is TaskKind.SYNC:
             raise TypeError("depends on an async provider. Make the task async or the provider synchronous.")
         provider.parameters.append(name)
 

@@ -4,7 +4,8 @@ The run queue calls `Executor.start` once a job has a slot. The job is then *pre
 handler is called. The outcome becomes an *action*: what to tell the server, such as "complete", "retry" or "release". A
 *release* returns the job to the queue without using an attempt.
 
-    start -> prepare -> middleware -> handler (event loop, thread or subprocess) -> _exit -> acknowledge
+    async job:  start -> prepare -> report the start -> middleware and handler -> _exit -> acknowledge
+    sync job:   start -> prepare -> _acquire -> _confirm_start -> _call (middleware and handler) -> _exit -> acknowledge
 
 Each job has its own context variables. An async job also has its own asyncio task. A sync job only needs an asyncio
 task if its preparation has to wait, because a thread or a task process reports the job's end with a callback.
@@ -31,7 +32,7 @@ import asyncio
 import logging
 import math
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
@@ -45,7 +46,6 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import create_lazy_task
 from echomq.engine.tasks.batch import BatchItem, create_item
 from echomq.engine.tasks.context import Context
-from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import UNDECODED
 from echomq.engine.worker.attempt.outcome import AckAction, EndAttempt, ReleaseAction, describe_timeout
 from echomq.engine.worker.attempt.state import Effect, Event, Phase, StopReason
@@ -69,7 +69,7 @@ from echomq.protocol import Completion
 from echomq.protocol.ids import JobId
 
 _ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # A global is faster to look up than a member.
-_THREAD, _IN_TASK_PROCESS = TaskKind.THREAD, RecordState.IN_TASK_PROCESS
+_IN_TASK_PROCESS = RecordState.IN_TASK_PROCESS
 _UNINTERRUPTED: Final = nullcontext()
 _TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
 _TIME_SLICE_S: Final = 0.05  # How long starting jobs may keep the event loop from its other work.
@@ -173,9 +173,7 @@ class Executor:
         self.jobs_since_wait = 0
         self.on_prepared: Callable[[], None] | None = None
         self._turns = resources.turns
-        self._process_events = ProcessEvents(
-            self.awaiting_process.discard, self._on_process_ready, self._on_process_done
-        )
+        self._process_events = ProcessEvents(self.awaiting_process.discard, self._confirm_start, self._on_process_done)
         self._new_jobs: list[ActiveJob] = []
         self._time_slice_end: float | None = None
         self._late_report_timer: asyncio.TimerHandle | None = None
@@ -233,6 +231,12 @@ class Executor:
         if job.phase is not Phase.FINISHED:
             choose = partial(self.actions.for_exception, job, error)
             self._choose(job, choose, self._exit_or_hold, in_thread=failure_has_callbacks(job, error))
+
+    def release_now(self, job: ActiveJob, message: str) -> None:
+        """Release a running job, and interrupt its handler even if that is cooperative."""
+        self.stop(job, Event.RELEASE, message)
+        if job.stop_reason is not None and job.is_cooperative and (job.process or job.interrupt):
+            self._interrupt_handler(job, job.stop_reason)
 
     def announce_shutdown(self, *, is_requested: bool) -> None:
         """Let the jobs' steps know of the shutdown. If the shutdown was requested, also set `Context.stopping`."""
@@ -341,14 +345,8 @@ class Executor:
         copy_decimal_context()
         try:
             invoker = self.preparer.try_prepare(job) if may_decode and job.request is None else None
-            if invoker and job.uses_task_process:
-                self._submit_to_process(job, invoker)
-            elif (
-                invoker
-                and not (invoker.is_async or self.preparer.must_report_start(job))
-                and (self._turns is None or self._turns.try_enter(job))
-            ):
-                self._submit_to_thread(job, invoker)
+            if invoker and not invoker.is_async:
+                self._acquire(job, invoker)
             else:
                 job.asyncio_task = create_lazy_task(self._loop, self._run(job, invoker), _TASK_NAME)
         except BaseException as error:
@@ -374,9 +372,7 @@ class Executor:
             else:
                 # A job that counts as preparing can hold back the next fetch (see `ProcessDemand`).
                 invoker = invoker or await self.preparer.prepare(job, on_slow_decode=self._end_preparation)
-                if not (invoker.is_async or job.uses_task_process):
-                    await self._take_turn(job)
-                if not job.uses_task_process and self.preparer.must_report_start(job):
+                if invoker.is_async and self.preparer.must_report_start(job):
                     await self.preparer.report_start(job)
             if invoker.is_async:
                 if (request := job.request) is not None and request.arguments is UNDECODED:
@@ -401,25 +397,12 @@ class Executor:
                     job.request = request  # Frees the arguments that were decoded late.
             else:
                 job.asyncio_task = None
-                (self._submit_to_process if job.uses_task_process else self._submit_to_thread)(job, invoker)
+                self._acquire(job, invoker)
                 return
         except BaseException as error:
             (self._fail_on_loop if invoker is None or invoker.is_async else self.fail)(job, error)
         else:
             self._exit(job, action)
-
-    async def _take_turn(self, job: ActiveJob) -> None:
-        """Wait until a `def` job may run in the worker process. The job keeps its turn until `_clean_up`."""
-        if self._turns is None or self._turns.try_enter(job):
-            return
-        turn = self._turns.wait(job)
-        self.awaiting_process.add(job)
-        self._owner.limit_wait()
-        self._end_preparation(job, may_wait=True)
-        try:
-            await turn
-        finally:
-            self.awaiting_process.discard(job)
 
     async def _encode_result(self, job: ActiveJob, invoker: Invoker, value: object) -> AckAction:
         """Return the action for an async handler's result, which is encoded in a thread if it has callbacks."""
@@ -481,8 +464,6 @@ class Executor:
         in_process = self.preparer.uses_task_process(batch.request.definition)
         for each in (batch, *batch.jobs):
             each.uses_task_process = in_process
-        if not (invoker.is_async or in_process):
-            await self._take_turn(batch)
         if self._failed_batches:
             await self._wait_for_locals(batch)
         if any(map(self.preparer.must_report_start, batch.jobs)):
@@ -546,10 +527,69 @@ class Executor:
         if job not in self.stuck:  # A stuck job keeps its deadline, since a supervisor may have to recover it.
             job.set_hard_deadline(0)
 
-    def _submit_to_thread(self, job: ActiveJob, invoker: Invoker) -> None:
-        self._end_preparation(job, may_wait=self._turns is not None and self._turns.running.get(job) == 0)
-        self._start_timer(job, needs_loop=False)
-        self._resources.threads.submit(partial(self._run_in_thread, invoker), job, self._on_thread_done)
+    # The steps of a prepared sync job. Each step calls the next, possibly after a wait.
+
+    def _acquire(self, job: ActiveJob, invoker: Invoker) -> None:
+        """Get the job a task process, or else its turn in the worker process."""
+        if job.uses_task_process:
+            assert self._processes is not None
+            job.process = self._processes.create(job, invoker, self._process_events)
+            self.awaiting_process.add(job)
+            job.process.acquire()
+        elif (turns := self._turns) is None or turns.try_enter(job):
+            self._end_preparation(job, may_wait=turns is not None and turns.running.get(job) == 0)
+            self._confirm_start(job, invoker)
+            return
+        else:
+            self.awaiting_process.add(job)
+            turns.wait(job).add_done_callback(
+                lambda _: self._confirm_start(job, invoker) if job in self.running else None
+            )
+        self._end_preparation(job, may_wait=True)  # Not sooner, or the fetchers would count the job nowhere.
+        if job in self.awaiting_process:
+            self._owner.limit_wait()
+
+    def _confirm_start(self, job: ActiveJob, invoker: Invoker) -> None:
+        """Report the start to the server, if the job must not start without that."""
+        self.awaiting_process.discard(job)
+        if not self.preparer.must_report_start(job):
+            self._call(job, invoker)
+            return
+
+        async def report() -> None:
+            await self.preparer.report_start(job)
+            if job.asyncio_task is task:
+                job.asyncio_task = None
+                self._call(job, invoker)
+
+        def check(_task: object) -> None:
+            error = asyncio.CancelledError() if task.cancelled() else task.exception()
+            if error is not None and job.asyncio_task is task:
+                job.asyncio_task = None
+                self._abort(job, error)
+
+        context = copy_context() if job.process is None else job.process.context.copy()
+        job.asyncio_task = task = context.run(create_lazy_task, self._loop, report(), _TASK_NAME)
+        task.add_done_callback(check, context=context)
+
+    def _call(self, job: ActiveJob, invoker: Invoker) -> None:
+        """Start the timeout and the handler. The attempt goes on in `_on_thread_done` or `_on_process_done`."""
+        try:
+            if job.process is None:
+                self._start_timer(job, needs_loop=False)
+                self._resources.threads.submit(partial(self._run_in_thread, invoker), job, self._on_thread_done)
+            else:
+                job.start(_IN_TASK_PROCESS)
+                self._start_timer(job)
+                job.process.send()
+        except BaseException as error:
+            self._abort(job, error)
+
+    def _abort(self, job: ActiveJob, error: BaseException) -> None:
+        if job.process is None:
+            self.fail(job, error)
+        else:
+            job.process.abort(error)
 
     def _run_in_thread(self, invoker: Invoker, job: ActiveJob) -> AckAction:
         """Call a sync handler and encode its result or error."""
@@ -570,7 +610,7 @@ class Executor:
             with job.allow_interrupt() if may_interrupt else _UNINTERRUPTED:
                 with self._start_lock:
                     job.start()
-                context = Context(job, self._backend if invoker.kind is _THREAD else self.features.process_backend)
+                context = Context(job, self._backend)
                 if self._middleware.has_sync_hooks:
                     encode = partial(self.actions.for_result, job, invoker)
                     action = self._middleware.call_sync(invoker, job, context, encode)
@@ -602,54 +642,8 @@ class Executor:
         else:
             self._exit_or_hold(job, result)
 
-    def _submit_to_process(self, job: ActiveJob, invoker: Invoker) -> None:
-        assert self._processes is not None
-        job.process = self._processes.create(job, invoker, self._process_events)
-        self.awaiting_process.add(job)
-        job.process.acquire()
-        self._end_preparation(job, may_wait=True)  # Not sooner, or the fetchers would count the job nowhere.
-        if job in self.awaiting_process:
-            self._owner.limit_wait()
-
-    def _continue_after(
-        self, wait: Callable[[], Awaitable[None]], job: ActiveJob, then: Callable[[ActiveJob], None]
-    ) -> None:
-        """Take the next step toward a task process after a wait, for which the job gets an asyncio task."""
-
-        async def resume() -> None:
-            await wait()
-            if job.process is not None:
-                job.asyncio_task = None
-                then(job)
-
-        def check(task: asyncio.Task[None]) -> None:
-            error = asyncio.CancelledError() if task.cancelled() else task.exception()
-            if error is not None and job.process is not None:
-                job.asyncio_task = None
-                job.process.abort(error)
-
-        assert job.process is not None
-        job.asyncio_task = job.process.context.copy().run(create_lazy_task, self._loop, resume(), _TASK_NAME)
-        job.asyncio_task.add_done_callback(check)
-
-    def _on_process_ready(self, job: ActiveJob) -> None:
-        self.awaiting_process.discard(job)
-        if self.preparer.must_report_start(job):
-            self._continue_after(partial(self.preparer.report_start, job), job, self._start_in_process)
-        else:
-            self._start_in_process(job)
-
-    def _start_in_process(self, job: ActiveJob) -> None:
-        assert job.process is not None
-        try:
-            job.start(_IN_TASK_PROCESS)
-            self._start_timer(job)  # Waiting for a task process does not count toward the timeout.
-            job.process.send()
-        except BaseException as error:
-            job.process.abort(error)
-
     def _on_process_done(self, job: ActiveJob, invoker: Invoker, result: bytes | BaseException | None) -> None:
-        job.process = None
+        job.process = job.asyncio_task = None
         if job.stop_reason is not None:
             self._may_be_idle.set()
         if isinstance(result, BaseException):
@@ -812,10 +806,7 @@ class Executor:
     def _grace_ms(self, job: ActiveJob) -> int:
         """Return the time between a job's timeout and its hard timeout."""
         grace_ms = None if job.request is None else job.request.grace_ms
-        # Only `executor="process"` asks to be killed without any grace. Any other handler gets time to unwind.
-        if grace_ms == 0 and not job.is_process_task:
-            grace_ms = None
-        return self._cancel_timeout_ms(job) if grace_ms is None else grace_ms
+        return grace_ms or self._cancel_timeout_ms(job)  # Every handler gets time to unwind.
 
     # The effects, which `Effect` describes
 
@@ -825,7 +816,7 @@ class Executor:
         outlives_lease = job.request is not None and job.request.definition.outlives_lease
         outlives_loss = event is Event.LOSE_LEASE and job.has_started and outlives_lease
         process = (job.batch or job).process
-        if process is not None and job.has_started and event is not Event.TIME_OUT and not job.is_process_task:
+        if process is not None and job.has_started and event is not Event.TIME_OUT:
             process.notify(job)
         if (batch := job.batch) is not None:
             # Interrupt the batch only once all of its jobs have been stopped. A lost lease counts as a release for the
@@ -935,7 +926,7 @@ class Executor:
             # If this attempt had lost its lease, the job's next attempt in this worker may be waiting for it to exit.
             if job.has_started and (exited := self._queue.lost_handlers.pop(job.job_id, None)) is not None:
                 exited.set()
-        if self._turns is not None:
+        if self._turns is not None and not job.uses_task_process:
             self._turns.leave(job)
         if job in self.preparing:
             self._end_preparation(job)

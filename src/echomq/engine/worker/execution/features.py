@@ -16,7 +16,7 @@ from msgspec import Struct, field
 from echomq._utils.clock import RandomSource
 from echomq.engine.session.server_clock import ServerClock
 from echomq.engine.tasks.context import ContextBackend
-from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.execution.invoke import Invoker, Resolver
@@ -70,8 +70,8 @@ def needs_task_process(task: TaskDefinition, pool: TaskProcesses | None = None, 
         pool: The pool, once it has started. A task that names no executor needs no process if the pool cannot run it.
         is_pooled: Whether the jobs are in one of the `WorkerResources.pooled_queues`.
     """
-    if not task.is_exclusive:
-        return task.kind is TaskKind.PROCESS
+    if task.requires_process or not task.is_exclusive:
+        return task.requires_process
     return is_pooled and (pool is None or (pool.can_run_exclusive and task.name not in pool.missing_tasks))
 
 
@@ -85,7 +85,7 @@ class ProcessEvents(Struct, frozen=True):
     """
 
     on_loading: Callable[[ActiveJob], None]
-    on_ready: Callable[[ActiveJob], None]
+    on_ready: Callable[[ActiveJob, Invoker], None]
     on_done: Callable[[ActiveJob, Invoker, bytes | BaseException | None], None]
 
 
@@ -105,8 +105,7 @@ class AttemptFeatures(Struct, frozen=True, kw_only=True):
 
     Attributes:
         backend: Serves a job's `Context`.
-        process_backend: Serves a process task that runs in a thread, and offers it no more than a subprocess would.
-        processes: If None, process tasks run in threads.
+        processes: If None, every `def` job runs in a thread.
         attach_workflow_node: Called, before it is decoded, for a job that is part of a workflow.
         attach_limits: Called for a decoded job whose task is unique or may be limited, in any thread. Idempotent.
         may_block: Returns whether a limit may refuse the job with this payload, so that `max_jobs` counts it later.
@@ -117,7 +116,6 @@ class AttemptFeatures(Struct, frozen=True, kw_only=True):
     """
 
     backend: JobBackend
-    process_backend: JobBackend
     processes: ProcessRunner | None
     attach_workflow_node: Callable[[ActiveJob, NodeLink], None]
     attach_limits: Callable[[ActiveJob], None]
@@ -144,10 +142,12 @@ class WorkerResources(Struct, frozen=True, kw_only=True):
     """Runs sync outcome hooks, which do not occupy a slot. If None, they use `threads`."""
     callback_threads: ThreadPool | None = None
     """Runs validators and other callbacks (`callbacks.py`), so that they never wait for hooks. None means `threads`."""
+    lifespans_s: float | None = 0.0
+    """How long the lifespans took that task processes enter too. None if the worker's are not its application's."""
     pooled_queues: frozenset[str] = frozenset()
     """The queues whose jobs run in task processes even if their task names no executor."""
     turns: ThreadTurns | None = None
-    """Keeps such a job apart from other `def` jobs in the worker process. None if every task names its executor."""
+    """Keeps such a job apart from other `def` jobs in the worker process. None if no task is exclusive."""
     isolation: Isolation = field(default_factory=Isolation)
     on_stuck: Callable[[], None] | None = None
     """Asks for this process to be replaced. Called when a handler is still running at its hard timeout."""

@@ -10,7 +10,7 @@ that differs between the two.
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
 from contextvars import copy_context
 from functools import partial
@@ -31,7 +31,7 @@ from echomq.engine.worker.execution.dependencies import Injector
 from echomq.engine.worker.execution.exits import await_until_exit, call_until_exit
 from echomq.engine.worker.job import ActiveBatch, ActiveJob
 from echomq.engine.worker.telemetry.log import LOG
-from echomq.errors import InvalidResultError, InvalidTaskError
+from echomq.errors import InvalidResultError
 
 _NEVER_AWAITABLE: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, dict})
 """The usual types of results. These skip `inspect.isawaitable`, which is slow."""
@@ -80,20 +80,11 @@ class Resolver(Protocol):
 class TaskResolver:
     """Resolves payloads to registered tasks.
 
-    `late_middleware` names the middleware that was added after import time. The subprocess of a process task imports
-    the application itself, and so would lack that middleware.
-
     Raises:
-        InvalidTaskError: A task has a dependency that cannot be provided, or needs a process and cannot use one.
+        InvalidTaskError: A task has a dependency that cannot be provided.
     """
 
-    def __init__(
-        self,
-        registry: TaskRegistry,
-        lifespan_resources: LifespanResources,
-        *,
-        late_middleware: Sequence[str] = (),
-    ) -> None:
+    def __init__(self, registry: TaskRegistry, lifespan_resources: LifespanResources) -> None:
         self.decode: Callable[..., TaskRequest | None] = registry.decode
         self.callbacks: Mapping[str, TaskCallbacks] = {task.name: TaskCallbacks(task.definition) for task in registry}
         self.invokers: Mapping[str, Invoker] = {
@@ -108,10 +99,6 @@ class TaskResolver:
             if isinstance(invoker := self.invokers[task.name], BatchInvoker)
             for name in task.definition.names
         }
-        for name, invoker in self.invokers.items():
-            if late_middleware and invoker.kind is TaskKind.PROCESS:
-                problem = f"its subprocess would lack the middleware {', '.join(late_middleware)}"
-                raise InvalidTaskError(name, f'{problem}. Add that at import time, or set `executor="thread"`.')
 
 
 class TaskInvoker:
@@ -245,7 +232,7 @@ class RawInvoker:
 
     def __init__(self, handler: RawHandler, result_ttl_ms: int | None) -> None:
         self.is_async = is_async_callable(handler)
-        self.kind = TaskKind.COROUTINE if self.is_async else TaskKind.THREAD
+        self.kind = TaskKind.COROUTINE if self.is_async else TaskKind.SYNC
         self.result_ttl_ms = result_ttl_ms
         self.decode: Callable[..., TaskRequest | None] = lambda *_: None
         self.callbacks: Mapping[str, TaskCallbacks] = {}

@@ -34,7 +34,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import CorruptKeyError, MissingKeyError, SignatureMismatchError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.tasks.defer_reasons import DeferCause, DeferReason
-from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.registry import TaskRequest
 from echomq.engine.tasks.retry import Backoff
 from echomq.engine.worker.attempt.expiry import StartDeadline
@@ -82,7 +82,6 @@ from echomq.serialization.envelope import (
 from echomq.serialization.history import add_lost_attempts
 
 _RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # A global is faster to look up than a member.
-_PROCESS: Final = TaskKind.PROCESS
 _RETRY_DELAY_S: Final = 0.2
 _CORRUPTION_LOGS: Final = defaultdict[str, LogThrottle](partial(LogThrottle, initial=10, maximum=600))
 """Limits each queue's messages about jobs that wait for a corrupt key's repair. The intervals are in seconds."""
@@ -151,7 +150,7 @@ class JobPreparer:
         invoker = self._decode_on_loop(job, None, opened, may_decode_late=may_decode_late)
         if job.request is None:
             return invoker
-        if (task := job.request.definition).is_exclusive or task.kind is _PROCESS:  # Saves a call for other jobs.
+        if (task := job.request.definition).is_exclusive:  # Saves a call for other jobs.
             job.uses_task_process = self.uses_task_process(task)
         envelope = job.request.envelope
         # The first two cases need a request (see `_load_tick`). Decoding may also have added an attachment for a limit.

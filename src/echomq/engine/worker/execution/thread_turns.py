@@ -1,10 +1,10 @@
 """Decides which `def` jobs may run side by side in the worker process.
 
-A task that names no executor is *exclusive*. If its job cannot have a task process, the job runs in a thread of the
-worker process, and no other `def` job runs there meanwhile. Async jobs are not affected.
+A `def` task is *exclusive* unless it has `executor="thread"`. If its job cannot have a task process, the job runs in a
+thread of the worker process, and no other `def` job runs there meanwhile. Async jobs are not affected.
 
-Each `def` job has a bit mask of *groups*, and two jobs may run together if they have a group in common. Tasks that name
-an executor form one group, and so do the queues of each lifespan that has a `concurrency`. Any other job has no group.
+Each `def` job has a bit mask of *groups*, and two jobs may run together if they have a group in common. The thread-safe
+tasks form one group, and so do the queues of each lifespan that has a `concurrency`. Any other job has no group.
 
 Jobs get their turns in the order of their arrival. A job that waits too long is released, like a job that waits for a
 task process. Its groups are then *owed* the next turn, or a steady stream of other jobs would starve that job.
@@ -182,9 +182,8 @@ class ThreadTurns:
 
     def _grant(self, job: ActiveJob) -> None:
         groups, turn = self._line.pop(job)
-        if not turn.cancelled():
-            self._enter(job, groups)
-            turn.set_result(None)
+        self._enter(job, groups)
+        turn.set_result(None)
 
     def _pass_turns(self) -> None:
         while self._line:

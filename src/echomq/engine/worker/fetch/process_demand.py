@@ -177,7 +177,7 @@ class ProcessDemand:
         pool, turns, tasks = self._pool, self._turns, self._tasks.values()
         self._can_run_exclusive = pool is not None and pool.can_run_exclusive
         local = [task for task in tasks if not self._executor.preparer.uses_task_process(task)]
-        in_threads = [task for task in local if task.kind in (TaskKind.THREAD, TaskKind.PROCESS)]
+        in_threads = [task for task in local if task.kind is TaskKind.SYNC]
         self._uses_pool = len(local) < len(tasks)
         self._groups = {turns.groups_of(task, self._queue.keys.queue) for task in in_threads} if turns else set()
         if self._uses_pool:

@@ -207,6 +207,13 @@ class WorkerRun:
         self.was_listed_as_starting = False
 
 
+class Forks(Protocol):
+    """What the reports show of a fork server."""
+
+    has_application: bool
+    refusal: str | None
+
+
 class StatusReporter(Reporter):
     """Keeps a worker and its queues registered, and removes the worker when it stops.
 
@@ -226,6 +233,7 @@ class StatusReporter(Reporter):
         readiness_error: Provides `WorkerInfo.readiness_error`. It may be called from another thread.
         job_table: Shows whether the worker's replacement has failed, if the worker has a supervisor.
         outbox: Provides the state of the transactional outbox.
+        forks: The source of the worker's task processes, if it has one.
 
     Attributes:
         id: The worker's id in the registry.
@@ -248,6 +256,7 @@ class StatusReporter(Reporter):
         readiness_error: Callable[[], str | None],
         job_table: JobTable | None = None,
         outbox: Relays | None = None,
+        forks: Forks | None = None,
     ) -> None:
         super().__init__("worker report", session, options)
         self._stats = stats
@@ -261,6 +270,7 @@ class StatusReporter(Reporter):
         self._readiness_error = readiness_error
         self._job_table = job_table
         self._outbox = outbox
+        self._forks = forks
         self._run = run
         self.id = run.id
         self.control = ReportedControl(self.id, DesiredState())
@@ -418,6 +428,8 @@ class StatusReporter(Reporter):
             rss_bytes=rss_bytes(),
             readiness_error=self._readiness_error(),
             replacement_has_failed=bool(self._job_table and self._job_table[TableField.REPLACEMENT_HAS_FAILED]),
+            forks_application=None if self._forks is None else self._forks.has_application,
+            fork_refusal=None if self._forks is None else self._forks.refusal,
             completed=self._stats.completed,
             failed=self._stats.retried + self._stats.dead,
             recent=self._recent.rows,

@@ -87,6 +87,9 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
         rss_bytes: The resident memory of the process and its task processes.
         readiness_error: Why it cannot work although it is running, and what to do about it. None if it can.
         replacement_has_failed: Whether it still runs an old release, because the process with the new one cannot start.
+        forks_application: Whether its task processes are forks of the imported application, or each import it. None
+            if it expects no task processes, or cannot fork at all.
+        fork_refusal: Why each task process imports the application, unless the worker has `--no-preload`.
         completed: Jobs that it has completed.
         failed: Its attempts that have failed.
         recent: The queue, the task, and the completed and failed attempts of about the last ten minutes, for its 50
@@ -125,6 +128,8 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     rss_bytes: int
     readiness_error: str | None = None
     replacement_has_failed: bool = False
+    forks_application: bool | None = None
+    fork_refusal: str | None = None
     completed: int
     failed: int
     recent: tuple[tuple[str, str, int, int], ...] = ()
@@ -255,6 +260,8 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     blocked: bool = False
     readiness_error: str | None = None
     replacement_has_failed: bool = False
+    forks_application: bool | None = None
+    fork_refusal: str | None = None
     outbox: OutboxStatus | None = None
 
 
@@ -306,6 +313,8 @@ def worker_info(
         rss_bytes=report.rss_bytes,
         readiness_error=report.readiness_error,
         replacement_has_failed=report.replacement_has_failed,
+        forks_application=report.forks_application,
+        fork_refusal=report.fork_refusal,
         completed=report.completed,
         failed=report.failed,
         recent=report.recent,

@@ -80,9 +80,9 @@ def run_attempt(request: RunRequest, channel: WorkerChannel, tasks: TaskCache, u
         job.finished_at = SYSTEM_CLOCK.monotonic()
         if job.raised is not None or job.attachments:
             errors += job.take_errors()
-        if (kept := loaded.kept) is not None and (errors or kept.keeps_successes):
+        if errors or loaded.kept.keeps_successes:
             create_backend = partial(_create_backend, loaded, request, channel, tasks.retry_defaults.backoff)
-            result.kept = kept.keep([(job, result)], errors, create_backend)
+            result.kept = loaded.kept.keep([(job, result)], errors, create_backend)
         if result.kept is None:
             job.error = None  # Break the reference cycle: the exception's traceback refers to the job.
     if errors:
@@ -153,13 +153,11 @@ def _call_task(loaded: LoadedTask, request: RunRequest, channel: WorkerChannel, 
 
     def encode_result(value: object) -> bytes | BaseException | None:
         if not job.return_completes():
-            stop = (JobTimeoutError if job.has_timed_out else asyncio.CancelledError)(job.stop_message)
-            if job.is_process_task:
-                raise stop
-            return stop  # As in a thread, the `around` hooks see a return, and so commit the work that is done.
+            # Do not raise yet. As in a thread, the `around` hooks see a return, and so commit the work that is done.
+            return (JobTimeoutError if job.has_timed_out else asyncio.CancelledError)(job.stop_message)
         job.result = value
         encoded = invoker.encode_result(job, value)
-        if encoded is None and value is not None and request.needs_result and not (kept and kept.keeps_successes):
+        if encoded is None and value is not None and request.needs_result and not kept.keeps_successes:
             # The result is not stored, and only an `on_success` hook wants it. If it cannot be encoded, the job still
             # succeeds, because adding a hook must not fail a job.
             with contextlib.suppress(InvalidResultError):
@@ -206,8 +204,7 @@ def _run_batch(
     errors, batch.finished_at = batch.take_errors(), SYSTEM_CLOCK.monotonic()
     for job in jobs:
         job.batch = None
-    if loaded.kept is not None:
-        result.kept = loaded.kept.keep(zip(jobs, result.items, strict=True), errors, create_backend)
+    result.kept = loaded.kept.keep(zip(jobs, result.items, strict=True), errors, create_backend)
     for job in jobs if result.kept is None else ():
         job.error = None
     batch.jobs.clear()  # Break the reference cycles, so that the arguments and results are freed at once.

@@ -52,7 +52,7 @@ class IpcContextBackend(StepBackend):
     """The backend for one job in a task process. It sends updates through the worker.
 
     The asynchronous methods are for a task that runs its own event loop, which they block until the worker replies.
-    Only child workflows use this process's own connection, and with `app` the forks that the task makes.
+    Only child workflows and the forks that the task makes use this process's own connection.
     With `item`, the backend is for that call of a `HookRequest`.
     """
 
@@ -64,7 +64,7 @@ class IpcContextBackend(StepBackend):
         keys: QueueKeys,
         backoff: Backoff,
         lifespan_resources: LifespanResources,
-        app: AppParts | None,
+        app: AppParts,
         item: int | None = None,
     ) -> None:
         super().__init__(workflow_backend, keys, backoff)
@@ -134,11 +134,6 @@ class IpcContextBackend(StepBackend):
         """Store a record, or load the journal if given None."""
         return self.request_journal(job, record)
 
-    def _always_loads_journal(self, job: ActiveJob) -> bool:
-        # With `executor="process"`, the request is how the worker learns that the job has steps, which delay a
-        # cancellation. For any other job, the worker reads `SharedFlag.IS_IN_STEP`.
-        return job.is_process_task
-
     def _on_new_replay(self, replay: Replay) -> None:
         replay.branches.running = _RunningSteps(self._flags)
 
@@ -148,17 +143,17 @@ class IpcContextBackend(StepBackend):
         elif job.batch is not None:
             request = replace(request, item=list(job.batch.jobs).index(job))
         reply = self._channel.send_update(request)
-        if reply.is_fork and self._app is not None:
-            return self._write_from_fork(self._app, job, request)
+        if reply.is_fork:
+            return self._write_from_fork(job, request)
         if reply.error is not None:
             raise EchoMQError(reply.error) if isinstance(reply.error, str) else rebuild_exception(reply.error)
         if reply.stop_event is not None and reply.stop_message is not None:
             job.record_stop(reply.stop_event, reply.stop_message)
         return reply
 
-    def _write_from_fork(self, app: AppParts, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
+    def _write_from_fork(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
         """Do what the fork of a task in a thread does: write to the server, except for output, which is lost."""
-        backend = app.backend
+        backend = self._app.backend
         runner, max_bytes = backend.sync.runner, backend.settings.max_payload_bytes
         journal: JournalReply = "lost"
         if request.kind == "progress":

@@ -1,4 +1,4 @@
-"""Runs the outcome hooks of a job that names no executor, in the task process that has run the job.
+"""Runs the outcome hooks of a job in the task process that has run the job.
 
 Only that process has the job's real exception and result, its `ctx.state` and its Sentry scope. If the application has
 hooks that the outcome may lead to, the process *keeps* the attempt, and says so in `RunResult.kept`. The worker then

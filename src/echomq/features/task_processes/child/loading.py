@@ -7,7 +7,7 @@ import operator
 import sys
 from collections.abc import Sequence
 from types import ModuleType
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 from echomq.engine.tasks.lifespans import Lifespan, LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
@@ -47,10 +47,10 @@ class LoadedTask(NamedTuple):
     resolver: TaskResolver
     middleware: MiddlewareChain
     resources: LifespanResources
-    kept: KeptAttempts | None
-    """Runs the outcome hooks. None if the task has `executor="process"`."""
-    app: AppParts | None
-    """Connects the task's forks to the server. None if the task has `executor="process"`."""
+    kept: KeptAttempts
+    """Runs the outcome hooks."""
+    app: AppParts
+    """Connects the task's forks to the server."""
 
 
 class TaskCache:
@@ -58,71 +58,68 @@ class TaskCache:
 
     Attributes:
         loaded: The tasks, by name.
-        hooks: The process hooks that have been started.
-        lifespans: The application's lifespans, from the first task that names no executor.
-        kept: Runs the outcome hooks of the tasks that name no executor, from the first such task.
+        kept: Runs the outcome hooks. Set by `load`.
         retry_defaults: The worker's retry settings. Set by `load`.
     """
 
+    kept: KeptAttempts
     retry_defaults: RetryDefaults
 
     def __init__(self, loader: "ModuleLoader") -> None:
         self.loaded: dict[str, LoadedTask] = {}
-        self.hooks: dict[MiddlewareStack, ProcessHooks] = {}
-        self.lifespans: ProcessLifespans | None = None
-        self.kept: KeptAttempts | None = None
         self._loader = loader
+        self._app: AppParts | None = None
+        self._lifespans: ProcessLifespans | None = None
+        self._hooks: ProcessHooks | None = None
 
     def load(self, request: LoadRequest, flags: mmap.mmap) -> bool:
-        """Make a task ready to run. Returns False if it names no executor, and the application has no such task."""
+        """Make a task ready to run. Returns False if the application lacks it, and the worker process can run it."""
         self.retry_defaults = request.retry_defaults
-        imported = self._loader.load_app()
-        app: AppParts | None = None if imported is None else imported._state  # noqa: SLF001 - as `state_of` does
-        if not request.is_exclusive:
-            task = app and app.registry.find(request.task_name)
-            # A script may create its application, or import the task, under `if __name__ == "__main__":`.
-            task = task or find_task(self._loader.load(request.module), request.qualname, request.task_name)
-            resources = LifespanResources()
-        elif app is None:
+        if (app := self._app or self._import_app(request)) is None:
             return False
-        else:
-            resources = self._enter_lifespans(app, request, flags)  # A lifespan can add tasks and middleware.
-            if (task := app.registry.find(request.task_name)) is None:
+        self._app = app
+        resources = self._enter_lifespans(app, request, flags)  # A lifespan can add tasks and middleware.
+        if (task := app.registry.find(request.task_name)) is None:
+            if request.has_fallback:
                 return False
+            task = self._import_task(request)
         _load_middleware(task, request.middleware, self._loader)
-        middleware = backend_of(task).middleware
-        self._start_hooks(middleware)
         registry = MutableTaskRegistry()
         registry.add(task)
-        if app is not None:
-            registry.dependency_overrides = app.registry.dependency_overrides
-        resolver = TaskResolver(registry, resources)
-        kept = self.kept if request.is_exclusive else None
-        chain, for_forks = MiddlewareChain(middleware), app if request.is_exclusive else None
-        self.loaded[request.task_name] = LoadedTask(task, resolver, chain, resources, kept, for_forks)
+        registry.dependency_overrides = app.registry.dependency_overrides
+        resolver, chain = TaskResolver(registry, resources), MiddlewareChain(backend_of(task).middleware)
+        self.loaded[request.task_name] = LoadedTask(task, resolver, chain, resources, self.kept, app)
         return True
 
     def close(self) -> None:
         """Exit the lifespans, and run the stop hooks."""
-        if self.lifespans is not None:
-            self.lifespans.close()
-        for started in self.hooks.values():
-            started.stop()
+        if self._lifespans is not None:
+            self._lifespans.close()
+        if self._hooks is not None:
+            self._hooks.stop()
+
+    def _import_app(self, request: LoadRequest) -> AppParts | None:
+        owner = self._loader.load_app()
+        if not request.has_fallback:
+            # A `Worker` may not know where its application is defined, or what its script imports besides.
+            owner = owner or backend_of(self._import_task(request))
+            for module in filter(None, request.middleware.values()):
+                self._loader.load(module)
+        return None if owner is None else cast("AppParts", owner._state)  # noqa: SLF001 - as `state_of` does
+
+    def _import_task(self, request: LoadRequest) -> Task[..., object]:
+        """A script may create its application, or import the task, under `if __name__ == "__main__":`."""
+        return find_task(self._loader.load(request.module), request.qualname, request.task_name)
 
     def _enter_lifespans(self, app: AppParts, request: LoadRequest, flags: mmap.mmap) -> LifespanResources:
-        if self.lifespans is None:
-            self._start_hooks(app.middleware)
-            self.lifespans = ProcessLifespans(app.lifespans, flags)
-            self.lifespans.enter(request.lifespan_timeout_s)
-            self.kept = KeptAttempts(app.middleware, self.lifespans)
+        if self._lifespans is None:
+            self._hooks = ProcessHooks(app.middleware)
+            self._hooks.start()
+            self._lifespans = ProcessLifespans(app.lifespans if request.enters_lifespans else (), flags)
+            self._lifespans.enter(request.lifespan_timeout_s)
+            self.kept = KeptAttempts(app.middleware, self._lifespans)
             finish_logging_setup()
-        return self.lifespans.resources
-
-    def _start_hooks(self, middleware: MiddlewareStack) -> None:
-        if middleware not in self.hooks:
-            self.hooks[middleware] = ProcessHooks(middleware)
-            self.hooks[middleware].start()
-            finish_logging_setup()
+        return self._lifespans.resources
 
 
 def _load_middleware(task: Task[..., object], expected: dict[str, str], loader: "ModuleLoader") -> None:

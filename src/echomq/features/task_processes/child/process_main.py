@@ -1,7 +1,7 @@
 """The entry point of a task process, which runs one `def` job at a time for its worker.
 
-The worker's `ProcessPool` starts the process. It is a fork of the template, a fresh interpreter, or with `--preload` a
-fork that already has the application. `main` answers requests on a socket: a `LoadRequest` imports a task, a
+The worker's `ProcessPool` starts the process. It is a fork that already has the application, a fork of the bare
+template, or a fresh interpreter. `main` answers requests on a socket: a `LoadRequest` imports a task, a
 `RunRequest` runs one attempt, and a `HookRequest` runs outcome hooks. The worker keeps the lease and acknowledges the
 job. This process encodes the result and applies the retry policy, so that arbitrary objects never cross the process
 boundary.
@@ -21,7 +21,7 @@ import select
 import socket
 import sys
 import threading
-from time import process_time  # noqa: TID251 - measures CPU use
+from time import monotonic, process_time  # noqa: TID251 - measures CPU use
 from typing import Final
 
 from echomq._utils.signals import CONTROL_SIGNALS, STACK_SIGNALS, handle_signals, ignore_signal, unblock_signals
@@ -35,6 +35,7 @@ from echomq.engine.worker.telemetry.log import log_stack
 from echomq.engine.worker.telemetry.stats import TRIM_THRESHOLD_BYTES, allocated_bytes, trim_memory
 from echomq.engine.worker.tracebacks import format_thread_stack
 from echomq.errors import InvalidResultError
+from echomq.features.task_processes import machine
 from echomq.features.task_processes.child.attempt import capture_error, run_attempt
 from echomq.features.task_processes.child.channel import WorkerChannel
 from echomq.features.task_processes.child.loading import ModuleLoader, TaskCache
@@ -63,6 +64,8 @@ if sys.platform != "win32":
 
 _MIN_GROWTH_CPU_S: Final = 0.002
 """A job that has used less CPU time cannot have filled much memory, so the size of the process is not even read."""
+_MIN_PROGRAM_SCAN_S: Final = 0.1
+"""After a shorter job, finding the programs that still run would take too long."""
 
 
 def main(
@@ -116,7 +119,6 @@ def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
     folder, cpu, code = _WorkingDirectory(), _CpuMeter(), CodeCheck()
     while (request := channel.receive_request()) is not None:
         if isinstance(request, HookRequest):
-            assert tasks.kept is not None
             has_freed_locals = tasks.kept.run(request)
             folder.restore()
             cpu.lap()  # The programs of a hook are not those of the next job.
@@ -124,14 +126,14 @@ def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
             if request.calls:
                 channel.send_result(RunResult(request.run_id))
             continue
-        cpu.started_at = process_time()
+        cpu.start()
         if isinstance(request, LoadRequest):
             result = _load(request, channel.flags, tasks, code)
             folder.remember()  # An import or a lifespan changes the working directory for good.
         else:
             result = run_attempt(request, channel, tasks, cpu.programs)
             folder.restore()  # A task may have changed it, and even deleted it.
-        if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
+        if channel.is_fork:  # The task forked in C code, and both sides returned. Only the parent reports.
             os._exit(0)
         if code.is_enabled and len(sys.modules) != code.module_count:
             result.imported_files = code.read_new_files()
@@ -153,23 +155,33 @@ def serve(channel: WorkerChannel, tasks: TaskCache) -> None:
 
 
 class _CpuMeter:
-    """Measures the CPU time of all threads of this process, and of the programs that it has waited for.
+    """Measures the CPU time of all threads of this process, and of the programs that it has started.
 
     Attributes:
-        started_at: The process's own CPU time when the request arrived.
-        programs: The usage of the programs after the previous request.
+        programs: The usage of the programs that have been waited for, after the previous request.
     """
 
     def __init__(self) -> None:
-        self.started_at = 0.0
         self.programs = resource.getrusage(resource.RUSAGE_CHILDREN)
+        self._cpu_before_s = self._began_at = 0.0
+        self._running_s = 0.0  # The CPU time of the programs that were still running at the latest reading.
+
+    def start(self) -> None:
+        """Begin to measure a request."""
+        self._cpu_before_s, self._began_at = process_time(), monotonic()
 
     def lap(self) -> float:
         """Return the seconds that the current request has used."""
+        own_s, elapsed_s = process_time() - self._cpu_before_s, monotonic() - self._began_at
         before, after = self.programs, resource.getrusage(resource.RUSAGE_CHILDREN)
         self.programs = after
         programs_s = (after.ru_utime - before.ru_utime) + (after.ru_stime - before.ru_stime)
-        return process_time() - self.started_at + programs_s
+        # The workers of a `ProcessPoolExecutor` are children of a fork server, which outlives the job.
+        if elapsed_s >= _MIN_PROGRAM_SCAN_S or (programs_s and self._running_s):
+            previous_s, self._running_s = self._running_s, machine.read_descendants_cpu_s()
+            # A program that stays may also have computed between the jobs, or for short jobs.
+            programs_s = min(max(0.0, programs_s + self._running_s - previous_s), elapsed_s * (os.cpu_count() or 1))
+        return own_s + programs_s
 
 
 class _WorkingDirectory:

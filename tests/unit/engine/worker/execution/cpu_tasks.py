@@ -14,7 +14,7 @@ from typing import Annotated
 
 from echomq import Context, Depends, EchoMQ, EchoMQError, Fail, Retry, Snooze, current_job
 
-app = EchoMQ("valkey://nowhere.invalid:1")
+app = EchoMQ("valkey://127.0.0.1:1")
 
 LEAKED: list[bytes] = []
 TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)

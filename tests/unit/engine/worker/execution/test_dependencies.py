@@ -12,7 +12,6 @@ import pytest
 from echomq import Context, Depends
 from echomq.app import state_of
 from echomq.engine.tasks.context import ContextBackend
-from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.worker.attempt.outcome import (
     RetryAction,
@@ -247,10 +246,15 @@ async def test_unusable_provider_is_rejected_at_startup(harness: ExecutorHarness
         TaskResolver(harness.app.registry, LifespanResources())
 
 
-async def test_cpu_task_cannot_depend_on_lifespan_resource(harness: ExecutorHarness) -> None:
+async def test_process_task_cannot_depend_on_a_resource_of_the_worker_process(harness: ExecutorHarness) -> None:
+    def provide() -> Iterator[str]:
+        yield "resource"
+
     harness.register(cpu_tasks.depend_on_str)
-    with pytest.raises(InvalidTaskError, match="cannot access from its subprocess"):
-        TaskResolver(harness.app.registry, LifespanResources(values=["resource"]))
+    TaskResolver(harness.app.registry, LifespanResources(values=["resource"]))
+    harness.app.lifespan(queues=[cpu_tasks.depend_on_str.definition.queue])(provide)
+    with pytest.raises(InvalidTaskError, match="only provides in the worker process"):
+        TaskResolver(harness.app.registry, LifespanResources(state_of(harness.app).lifespans))
 
 
 @pytest.mark.parametrize(
@@ -307,27 +311,3 @@ async def test_generator_provider_can_suppress_task_exception(harness: ExecutorH
 
     assert await harness.run(async_task) == completion(ttl_ms=None)
     assert await harness.run(sync_task) == completion(ttl_ms=None)
-
-
-def do_nothing() -> None: ...
-
-
-async def set_up_globals() -> AsyncIterator[None]:
-    yield
-
-
-async def test_timeout_leaves_a_sync_task_in_a_thread_beside_a_lifespan_and_late_middleware(
-    harness: ExecutorHarness,
-) -> None:
-    harness.app.lifespan(set_up_globals)
-    timed = harness.app.task(name="timed", timeout=60)(do_nothing)
-    untimed = harness.app.task(name="untimed")(do_nothing)
-    resolver = TaskResolver(harness.app.registry, LifespanResources(), late_middleware=["Late"])
-    for task in (timed, untimed.options(timeout=60)):
-        assert resolver.invokers[task.name].kind is TaskKind.THREAD
-
-
-async def test_late_middleware_is_rejected_for_a_process_task(harness: ExecutorHarness) -> None:
-    harness.register(cpu_tasks.pid)
-    with pytest.raises(InvalidTaskError, match="Late"):
-        TaskResolver(harness.app.registry, LifespanResources(), late_middleware=["Late"])

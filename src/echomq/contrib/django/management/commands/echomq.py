@@ -15,6 +15,7 @@ import sysconfig
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
@@ -23,7 +24,7 @@ from echomq._utils.signals import block_signals
 from echomq.app import state_of
 from echomq.connector.credentials import CREDENTIALS_VARIABLE, ImportedCallback
 from echomq.connector.options import DURABILITY_VARIABLE, VERSION_VARIABLE, format_durability
-from echomq.contrib.django.conf import get_app, get_settings, is_misplaced
+from echomq.contrib.django.conf import CHECKS_VARIABLE, get_app, get_settings, is_misplaced
 from echomq.errors import EchoMQError
 
 _TARGET: Final = "echomq.contrib.django.worker:app"
@@ -62,9 +63,8 @@ class Command(BaseCommand):
         if command == "schedule" and arguments[:1] == ["add"] and has_cron and settings.TIME_ZONE:
             arguments[1:1] = ["--timezone", settings.TIME_ZONE]  # If the user passes the option too, the last one wins.
         if command == "worker":
-            if not django_options.skip_checks:
-                self.check()
             environ, arguments = _worker_environ(), [_TARGET, *arguments]
+            environ[CHECKS_VARIABLE] = "" if django_options.skip_checks else "1"
         elif command == "outbox" or is_job_debug:
             environ = _worker_environ() | {"ECHOMQ_APP": _TARGET}
         else:
@@ -79,8 +79,11 @@ class Command(BaseCommand):
             return
         sys.stdout.flush()
         sys.stderr.flush()
+        with contextlib.suppress(psutil.Error):  # The settings are read again, and may have removed a variable.
+            environ = psutil.Process().environ() | environ
+        environ |= os.environ
         with block_signals() if command == "worker" else contextlib.nullcontext():
-            os.execv(sys.executable, [sys.executable, "-m", "echomq", command, *arguments])  # noqa: S606
+            os.execve(sys.executable, [sys.executable, "-m", "echomq", command, *arguments], environ)  # noqa: S606
 
 
 def _check_prefixed_options(command: str, arguments: list[str]) -> None:
