@@ -115,7 +115,12 @@ def measure(python: str, variant: Variant) -> Sample:
     """Run one round of a variant."""
     with tempfile.TemporaryDirectory() as name, valkey_server(tcp=True) as server:
         (events := Path(name, "events")).touch()
-        environ = {**os.environ, **variant.environ, "ECHOMQ_URL": server.url, "BENCH_DIRECTORY": name}
+        environ = {
+            **os.environ,
+            **variant.environ,
+            "ECHOMQ_URL": f"redis://127.0.0.1:{server.port}",
+            "BENCH_DIRECTORY": name,
+        }
         environ |= {"BENCH_QUEUE": variant.queue, "DJANGO_SETTINGS_MODULE": "peers.website.settings"}
         environ.pop("PYTHONDONTWRITEBYTECODE", None)
         command = [python, "-m", "peers.website.send"]

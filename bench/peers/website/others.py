@@ -9,7 +9,7 @@ django.setup()
 
 from peers.website import services  # noqa: E402 - needs Django
 
-URL, QUEUE = os.environ["ECHOMQ_URL"].replace("valkey:", "redis:"), os.environ["BENCH_QUEUE"]
+URL, QUEUE = os.environ["ECHOMQ_URL"], os.environ["BENCH_QUEUE"]
 
 if QUEUE == "celery":
     from celery import Celery, signals
@@ -25,7 +25,9 @@ elif QUEUE == "dramatiq":
     dramatiq.set_broker(RedisBroker(url=URL))
     dramatiq.actor(services.work, max_retries=0)
 else:
+    from django.core import checks
     from redis import Redis
     from rq.worker_pool import WorkerPool
 
+    checks.run_checks()  # Imports the URLconf, as `manage.py rqworker` does.
     WorkerPool(["default"], Redis.from_url(URL), num_workers=os.cpu_count() or 1).start()

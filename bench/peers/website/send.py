@@ -4,7 +4,7 @@ import os
 import sys
 from collections.abc import Callable
 
-URL, QUEUE = os.environ["ECHOMQ_URL"].replace("valkey:", "redis:"), os.environ["BENCH_QUEUE"]
+URL, QUEUE = os.environ["ECHOMQ_URL"], os.environ["BENCH_QUEUE"]
 
 
 def connect() -> Callable[[float, float | None], object]:

@@ -71,6 +71,8 @@ _UNCLAIMED: Final = (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BLO
 _NEEDS_SLOT: Final = (*_UNCLAIMED, StoredState.ACTIVE)
 _MAX_OVERTAKEN_S: Final = 3.0
 """How long other jobs may still be released in place of a job at the front. The worker may have claimed them before."""
+_MAX_WAIT_IN_SHUTDOWN_S: Final = 30.0
+"""A wait that times out sooner is left to do so, because the task may be prepared for that."""
 _LANE_WAITS: Final = "lane-waits"
 _SHARE_INTERVAL_S: Final = 0.1
 _MAX_LANE_WAITS: Final = 10_000
@@ -157,7 +159,8 @@ class DeadlockDetector:
         # A job of a queue that this worker does not consume needs none of this worker's slots.
         if queue not in self._queues:
             return
-        if self._is_stopping() and await self._has_no_worker(wait):
+        is_long = wait.deadline - SYSTEM_CLOCK.monotonic() > _MAX_WAIT_IN_SHUTDOWN_S
+        if self._is_stopping() and is_long and await self._has_no_worker(wait):
             for executor in [each for each in self._executors if job in each.running]:
                 executor.release_now(job, "the worker is stopping, and no other worker can start the awaited job")
             return

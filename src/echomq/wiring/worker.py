@@ -43,6 +43,7 @@ from echomq._utils.validation import check_flag, check_number, check_type
 from echomq.app import EchoMQ, state_of
 from echomq.engine.session.connections import IS_IN_WORKER
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
+from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.lifespans import DeclaredLifespan, Lifespan, LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import RetryDefaults
@@ -123,7 +124,7 @@ class Supervision(Struct, frozen=True):
         control: The id by which operators address this process and its siblings, and the *desired state* that operators
             have requested for them, such as a pause.
         on_control: Called with each new desired state, from any thread.
-        code: The files that task processes have to find unchanged. None if the processes inherit the application.
+        code: The files that task processes have to find unchanged. None with `--preload`.
         environ: The environment variables from before the import.
     """
 
@@ -557,8 +558,7 @@ class Worker:
         stack.push_async_callback(processes.stop_idle)
         self._pool = processes if self._use_subprocesses else None
         turns = None
-        exclusive = [task.definition for task in app.registry if task.definition.is_exclusive]
-        if self._raw_invoker is None and any(self._pool is None or not task.requires_process for task in exclusive):
+        if self._raw_invoker is None and self._tasks_with_turns:
             stack.callback((turns := ThreadTurns(self._shared_caps)).close)
         is_main_thread = threading.current_thread() is threading.main_thread()  # No other thread receives Ctrl-C.
         return WorkerResources(
@@ -587,6 +587,12 @@ class Worker:
         """The most task processes that this worker and its siblings may have together."""
         worker_processes = self._siblings.kept if self._siblings else 1
         return max_task_processes(self._options, concurrency=self.concurrency, worker_processes=worker_processes)
+
+    @property
+    def _tasks_with_turns(self) -> list[TaskDefinition]:
+        """The exclusive tasks whose jobs may have to run in this process."""
+        tasks = [task.definition for task in self._app.registry]
+        return [task for task in tasks if task.is_exclusive and not (task.requires_process and self._use_subprocesses)]
 
     @property
     def _declared_lifespans(self) -> Sequence[Lifespan]:
@@ -633,8 +639,7 @@ class Worker:
         """Warn once, now or when it first matters, if the tasks that name no executor cannot fill the slots."""
         if resources.turns is None or (self._siblings is not None and self._siblings.number > 1):
             return
-        tasks = [task.definition for task in self._app.registry]
-        queues = {task.queue for task in tasks if task.is_exclusive and not task.requires_process} & set(weights)
+        queues = {task.queue for task in self._tasks_with_turns} & set(weights)
         queues = queues.difference(*self._shared_caps)  # A lifespan has chosen their concurrency.
         count, reason = self._siblings.kept if self._siblings else 1, "no task process can run them"
         if self._pool is None or not self._prefers_task_processes:

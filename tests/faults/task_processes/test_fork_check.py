@@ -36,6 +36,7 @@ UNSAFE = {
     "timer": ("signal.setitimer(signal.ITIMER_VIRTUAL, 3600)", "timer"),
     "generator": ("import numpy; rng = numpy.random.default_rng(7)", "NumPy"),
     "uuid": ("import uuid; NAME = uuid.uuid4()", "random value", HERE),
+    "uuid1": ("import uuid; NAME = uuid.uuid1()", "random value", HERE),
     "draw": ("NAME = ''.join(random.choices('abcdef', k=8))", "random value", HERE),
     "mkdtemp": ("import tempfile; SCRATCH = tempfile.mkdtemp(dir='.')", "random value", HERE),
     "pid": ("import psutil; ME = psutil.Process()", "process id", HERE),
@@ -104,6 +105,23 @@ async def test_forks_keep_the_seeds_that_were_chosen(shop: Project) -> None:
         expected = [reference.random(), reference.random(), numpy.random.RandomState(4).random()]
         assert await shop.run_in_new_processes("[FIRST, random.random(), numpy.random.random()]") == [expected] * 2
         assert count_imports(worker) == 1
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "random.seed(time.time()); numpy.random.seed(int(time.time()))",
+        (
+            "state = random.getstate(); random.seed(0); random.setstate(state)\n"
+            "state = numpy.random.get_state(); numpy.random.seed(0); numpy.random.set_state(state)"
+        ),
+    ],
+    ids=["clock", "temporary"],
+)
+async def test_forks_do_not_keep_a_seed_that_was_not_meant_to_repeat(shop: Project, code: str) -> None:
+    async with shop.start(f"import numpy\n{code}") as worker:
+        first, second = await shop.run_in_new_processes("[random.random(), numpy.random.random()]")
+        assert (set(first) & set(second), count_imports(worker)) == (set(), 1)
 
 
 @pytest.mark.parametrize("name", UNSAFE)

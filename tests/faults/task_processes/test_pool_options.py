@@ -5,8 +5,10 @@ import sys
 import psutil
 import pytest
 
+from echomq import JobState
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, children_of
 from tests.faults.task_processes.project import GPU, Project, count_imports
+from tests.support.workers import wait_for_counts
 
 pytestmark = pytest.mark.slow
 
@@ -44,6 +46,13 @@ async def test_worker_without_task_processes_refuses_a_task_that_needs_one(shop:
     async with shop.launch("--process-pool-size=0") as worker:
         assert await worker.exit_code() == 2
     assert "evaluate_once" in worker.log[-1]
+
+
+async def test_worker_without_task_processes_defers_a_routed_job_that_needs_one(shop: Project) -> None:
+    async with shop.start("", "--process-pool-size=0", "--queues=other"):
+        job = await shop.app.task_by_name("evaluate_once", queue="other").aenqueue("0")
+        await wait_for_counts(shop.app.ajobs("other"), scheduled=1)
+        assert (await job.astatus()).state is not JobState.DEAD
 
 
 async def test_process_task_gets_what_a_default_task_gets(shop: Project) -> None:
@@ -105,6 +114,16 @@ async def test_idle_processes_do_not_open_the_gpu_too(shop: Project) -> None:
         await shop.run_together(3)
         assert len(await predict(shop, 8)) == 1
         assert worker.out.count("loading") == 1
+
+
+@only_linux
+async def test_task_that_first_runs_beside_a_gpu_may_use_the_other_processes(shop: Project) -> None:
+    other = "\n@app.task(name='other')\ndef other() -> int:\n    time.sleep(0.3)\n    return os.getpid()"
+    async with shop.start(MODEL + other):
+        await shop.run_together(3)
+        assert {await shop.run(task="predict")} == {await shop.run(task="other")}
+        jobs = [await shop.enqueue(task="other") for _ in range(12)]
+        assert len({await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs}) > 1
 
 
 @only_linux

@@ -5,7 +5,6 @@
 
 import os
 import sys
-from importlib import import_module
 from importlib.machinery import ModuleSpec
 
 import django
@@ -13,6 +12,7 @@ from django.conf import settings
 from django.core import checks
 from django.core.management.base import BaseCommand, SystemCheckError
 from django.db import connections
+from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
 from echomq._utils.errors import InvalidAppError
@@ -24,8 +24,8 @@ from echomq.features.task_processes.ipc import IS_TASK_PROCESS
 def _import_urlconf() -> bool:
     """Find the tasks that only views import, and let the task processes share the views. Return whether that worked."""
     try:
-        if urlconf := getattr(settings, "ROOT_URLCONF", None):
-            import_module(urlconf)
+        if getattr(settings, "ROOT_URLCONF", None):
+            _ = get_resolver().reverse_dict  # Also builds the tables that `reverse` needs.
     except Exception:  # A view may need something that only the web servers have.
         if not IS_TASK_PROCESS.is_set():
             LOG.exception("Failed to import the URLconf. The worker lacks the tasks that only views import")

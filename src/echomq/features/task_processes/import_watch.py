@@ -14,19 +14,26 @@ import random  # noqa: TID251 - the application's generators
 import socket
 import sys
 import threading
+import uuid
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from types import BuiltinFunctionType, CodeType, FrameType, MethodDescriptorType
+from types import BuiltinFunctionType, CodeType, FrameType, ModuleType
 from typing import Any, Final, NamedTuple
 
 from echomq._stopping.safe_points import is_application
+from echomq._utils.clock import SYSTEM_CLOCK
 
 _TOOL_IDS: Final = (5, 4, 3)  # The others belong to debuggers, coverage tools and profilers.
+_TIME_UNITS: Final = (1, 10**3, 10**6, 10**9)
 _SEED: Final = random.Random.seed.__code__
 _GLOBAL_GENERATOR: Final = random._inst  # noqa: SLF001 - the functions of `random` are its methods
+_ENTROPY_SOURCES: Final = (
+    *map(vars(os).get, ("getpid", "urandom", "getrandom")),
+    vars(uuid).get("_generate_time_safe"),
+)
 _SAFE_CALLERS: Final = (
     *("echomq.", "logging.", "loguru.", "tempfile._get_default_tempdir"),
     *("opentelemetry.", "prometheus_client.", "redis.", "sentry_sdk.", "valkey."),
@@ -58,11 +65,10 @@ class ImportWatch:
         self._directories: dict[str, _Stack] = {}
         self._creators: weakref.WeakKeyDictionary[Any, _Stack] = weakref.WeakKeyDictionary()  # Of sockets and threads.
         self._unseeded: weakref.WeakSet[random.Random] = weakref.WeakSet([_GLOBAL_GENERATOR])
-        self._has_seeded_torch = False
+        self._seeded_libraries: set[str] = set()
         self._restores: list[Callable[[], None]] = []
         self._handlers: dict[int, Callable[[FrameType, Any], None]] = {
-            id(os.getpid): self._record_entropy,
-            id(os.urandom): self._record_entropy,  # noqa: TID251 - not called here
+            **dict.fromkeys(map(id, filter(None, _ENTROPY_SOURCES)), self._record_entropy),
             id(os.mkdir): self._record_directory,
             id(_socket.socket.__init__): self._record_creator,
             id(_thread.start_joinable_thread): lambda frame, _: self._record_creator(frame, frame.f_locals.get("self")),
@@ -110,8 +116,10 @@ class ImportWatch:
         """Save the global generators of `random` and NumPy if their seeds were chosen, because a fork reseeds them."""
         if _GLOBAL_GENERATOR not in self._unseeded:
             self._restores.append(partial(_GLOBAL_GENERATOR.setstate, _GLOBAL_GENERATOR.getstate()))
-        if (numpy := sys.modules.get("numpy.random")) is not None and numpy.get_bit_generator().seed_seq is None:
-            self._restores.append(partial(numpy.set_state, numpy.get_state(legacy=False)))
+        if "numpy" in self._seeded_libraries:
+            state = (numpy := sys.modules["numpy.random"]).get_state(legacy=False)
+            if not _is_current_time(int(state["state"].get("key", [0])[0])):  # The state begins with the seed.
+                self._restores.append(partial(numpy.set_state, state))
 
     def restore_generators(self) -> None:
         """Give a fork the random numbers that an import of its own would have given it."""
@@ -119,7 +127,7 @@ class ImportWatch:
             random.Random.seed(generator)
         for restore in self._restores:
             restore()
-        if "torch.random" in sys.modules and not self._has_seeded_torch:
+        if "torch.random" in sys.modules and "torch" not in self._seeded_libraries:
             sys.modules["torch"].default_generator.seed()
         if (sqlite := sys.modules.get("sqlite3")) is not None:
             with suppress(sqlite.Error):  # SQLite reseeds `random()` when a new process opens a file.
@@ -127,13 +135,15 @@ class ImportWatch:
 
     def _on_call(self, code: CodeType, _offset: int, function: Any, first: object) -> object:
         if (handler := self._handlers.get(id(function))) is None:
-            kind = type(function)
+            owner = function.__self__ if type(function) is BuiltinFunctionType else first
             if code is _SEED:
                 handler = self._record_seed
-            elif first is _GLOBAL_GENERATOR or (kind is BuiltinFunctionType and function.__self__ is _GLOBAL_GENERATOR):
+            elif owner is _GLOBAL_GENERATOR:
                 handler, first = self._record_draw, function
-            elif kind is MethodDescriptorType and function.__name__ == "manual_seed":
-                handler = self._record_torch_seed
+            elif owner is _find_global("numpy.random.mtrand", "_rand"):
+                handler, first = self._record_numpy_call, function
+            elif owner is _find_global("torch", "default_generator"):
+                handler, first = self._record_torch_call, function
             else:
                 return sys.monitoring.DISABLE
         handler(sys._getframe(1), first)  # noqa: SLF001 - the caller
@@ -145,7 +155,9 @@ class ImportWatch:
 
     def _record_draw(self, frame: FrameType, function: object) -> None:
         """Only a direct call counts, because libraries use `random` for jitter and the like."""
-        if _GLOBAL_GENERATOR in self._unseeded and getattr(function, "__name__", "") not in ("seed", "getstate"):
+        if (name := getattr(function, "__name__", "")) == "setstate":  # It has undone a temporary seed.
+            self._unseeded.add(_GLOBAL_GENERATOR)
+        elif _GLOBAL_GENERATOR in self._unseeded and name not in ("seed", "getstate"):
             self._entropy_calls[(_describe_frame(frame),)] = None
 
     def _record_directory(self, frame: FrameType, path: str) -> None:
@@ -157,11 +169,21 @@ class ImportWatch:
             self._creators[created] = _read_stack(frame)
 
     def _record_seed(self, frame: FrameType, _first: object) -> None:
+        seed, generator = frame.f_locals["a"], frame.f_locals["self"]
         with suppress(TypeError):
-            (self._unseeded.add if frame.f_locals["a"] is None else self._unseeded.discard)(frame.f_locals["self"])
+            (self._unseeded.add if seed is None or _is_current_time(seed) else self._unseeded.discard)(generator)
 
-    def _record_torch_seed(self, _frame: FrameType, generator: object) -> None:
-        self._has_seeded_torch |= generator is getattr(sys.modules.get("torch"), "default_generator", None)
+    def _record_numpy_call(self, _frame: FrameType, function: object) -> None:
+        self._record_library_call("numpy", function, "seed")
+
+    def _record_torch_call(self, _frame: FrameType, function: object) -> None:
+        self._record_library_call("torch", function, "manual_seed")
+
+    def _record_library_call(self, library: str, function: object, seeding_name: str) -> None:
+        if (name := getattr(function, "__name__", "")) == seeding_name:
+            self._seeded_libraries.add(library)
+        elif name == "set_state":
+            self._seeded_libraries.discard(library)
 
     def _is_own(self, frame: _Frame) -> bool:
         package = frame.function.partition(".")[0]
@@ -172,6 +194,17 @@ class ImportWatch:
 
     def _locate_first(self, created: Iterable[object]) -> str:
         return next((self._locate(self._creators[each]) for each in created), "")
+
+
+def _find_global(module: str, name: str) -> object:
+    """Return a variable of a module that may still be loading, or else an object that is nobody's argument."""
+    return vars(sys.modules[module]).get(name, _SEED) if type(sys.modules.get(module)) is ModuleType else _SEED
+
+
+def _is_current_time(seed: object) -> bool:
+    """A seed from the clock is meant to differ between processes."""
+    now = SYSTEM_CLOCK.time()
+    return isinstance(seed, int | float) and any(now * unit / 1.001 < seed < now * unit * 1.001 for unit in _TIME_UNITS)
 
 
 def _read_stack(frame: FrameType | None, *, within_module: bool = False) -> _Stack:

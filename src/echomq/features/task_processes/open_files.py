@@ -3,8 +3,7 @@
 An application may open a file at import time, write to it in its tasks and never close it. Python normally flushes such
 a file at exit, when it destroys the file object. That does not happen in two cases, which would lose data:
 
-- With `--preload`, processes are forks of a *fork server* that has imported the application, and they end with
-  `os._exit`. They use `OpenFiles`.
+- The forks of a *fork server* that has imported the application end with `os._exit`. They use `OpenFiles`.
 - In any other worker process, daemon threads keep the application's objects alive. It uses `flush_all_files`.
 """
 

@@ -547,7 +547,9 @@ class ProcessPool:
         """Start a process and have it import the tasks. Returns the error if that fails."""
         try:
             process = await self._spawn()
-            for load in loads:
+            # A fork of the application loads any further task within a millisecond, and there may be hundreds.
+            first = next((waiter.load for waiter in self._line), loads[-1])
+            for load in [first] if process.has_inherited_app else loads:
                 await self._load(load, process)
         except (EchoMQError, EndAttempt) as error:
             self._starting.discard(asyncio.current_task())
@@ -592,7 +594,7 @@ class ProcessPool:
             self._job_table[TableField.WANTS_REPLACEMENT] = True
         has_worked = any(each.task_name == load.task_name for each in self._loads)
         is_spared = has_worked or self._job_table[TableField.IS_BEING_REPLACED]
-        return _defer("the import has failed") if is_spared and not isinstance(error, EndAttempt) else error
+        return defer_for_process("the import has failed") if is_spared and not isinstance(error, EndAttempt) else error
 
     def _record_failed_start(self, error: BaseException, pause: _StartPause) -> None:
         if isinstance(error, EchoMQError) and not pause.failures:  # An `EndAttempt` has been logged.
@@ -628,7 +630,7 @@ class ProcessPool:
             self._retire(process)
             if self._line and not any(waiter.load.has_fallback for waiter in self._line):
                 await asyncio.sleep(_SPAWN_RETRY_DELAY_S)
-            raise _defer("the worker's files have changed")
+            raise defer_for_process("the worker's files have changed")
         if result.error is not None:
             # Do not reuse the process, because a second import would find half of the modules loaded.
             self._retire(process)
@@ -683,7 +685,7 @@ class ProcessPool:
                 LOG.error("Failed to start a task process: %s. No job loses an attempt. %s", error, hint)
             await asyncio.sleep(_SPAWN_RETRY_DELAY_S)
             # Another worker may have the resources to run the job.
-            raise _defer() from None
+            raise defer_for_process() from None
         self._log_throttle.reset()
         self._processes.add(process)
         if self._is_stopping:
@@ -708,5 +710,6 @@ class ProcessPool:
         waiter.add_done_callback(self._exiting.pop)
 
 
-def _defer(*detail: str) -> EndAttempt:
+def defer_for_process(*detail: str) -> EndAttempt:
+    """Return the exception that defers a job which can get no task process here."""
     return EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS, cause=DeferCause(DeferReason.NO_PROCESS, *detail)))

@@ -36,7 +36,7 @@ from echomq.features.task_processes.ipc import (
     UpdateRequest,
     append_notice,
 )
-from echomq.features.task_processes.process_pool import ProcessPool
+from echomq.features.task_processes.process_pool import ProcessPool, defer_for_process
 from echomq.features.task_processes.reservation import Reservation
 from echomq.features.task_processes.task_process import TaskProcess
 
@@ -55,12 +55,15 @@ class PoolRunner:
         self._retry_defaults = RetryDefaults(resources.options.max_attempts, resources.options.retry_backoff)
         self._middleware = resources.middleware.origins(*TASK_PROCESS_HOOKS)
         self._lifespans_s = resources.lifespans_s
+        self._has_processes = resources.options.process_pool_size != 0
         self._loads: dict[str, LoadRequest] = {}
 
     def create(self, job: ActiveJob, invoker: Invoker, events: ProcessEvents) -> "ProcessAttempt":
         """Return the object that runs a prepared job in a task process."""
         if (load := self._loads.get(job.task_name)) is None:
             assert job.request is not None
+            if not self._has_processes:  # A caller has routed the job to this queue.
+                raise defer_for_process("the worker has --process-pool-size 0")
             load = LoadRequest.for_task(
                 job.request.definition, self._retry_defaults, self._middleware, self._lifespans_s
             )

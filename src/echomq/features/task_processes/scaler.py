@@ -127,11 +127,12 @@ class _Measurement(NamedTuple):
 
 
 class _FirstJob(NamedTuple):
-    """The first job of a task in a process, with the size and the job count that the process had before."""
+    """The first job of a task in a process, with the size, the job count and the GPU that the process had before."""
 
     task: str
     resident_bytes: int
     job_count: int
+    had_gpu: bool
 
 
 @dataclass(slots=True)
@@ -144,6 +145,7 @@ class _Usage:
     started_for: Collection[str] = ()  # The tasks for which there was room when the process was added.
     tasks: set[str] = field(default_factory=set)  # Those that it was assigned before they had proved light.
     first_job: _FirstJob | None = None  # Until that job has ended.
+    gpu_task: str | None = None  # The task whose first job has opened a GPU.
     is_surplus: bool = False
     cpu_wait_s: float = 0.0  # At the latest `check`.
     seen_job_count: int = 0
@@ -286,7 +288,8 @@ class Scaler:
     def _begin_first_job(self, process: TaskProcess, task: str) -> TaskProcess:
         usage, process.needs_check = self._usage[process], True
         usage.tasks.add(task)
-        usage.first_job = _FirstJob(task, machine.resident_bytes(process.pid), process.job_count)
+        has_gpu = machine.find_gpu(process.pid) is not None
+        usage.first_job = _FirstJob(task, machine.resident_bytes(process.pid), process.job_count, has_gpu)
         return process
 
     def _end_first_job(self, process: TaskProcess, usage: _Usage) -> None:
@@ -298,7 +301,10 @@ class Scaler:
             return
         gain = max(self._task_bytes.get(job.task, 0), usage.resting_resident_bytes - job.resident_bytes)
         self._task_bytes[job.task] = gain
-        if gain <= _MAX_LIGHT_BYTES and machine.find_gpu(process.pid) is None:
+        has_gpu = machine.find_gpu(process.pid) is not None
+        if has_gpu and not job.had_gpu:
+            usage.gpu_task = job.task
+        if gain <= _MAX_LIGHT_BYTES and not has_gpu:
             self.light_tasks.add(job.task)
         else:
             self.light_tasks.discard(job.task)
@@ -313,9 +319,13 @@ class Scaler:
         else:
             self._idling_tasks.discard(process.task_name)
 
-    def _holds_gpu(self, task: str | None = None) -> bool:
-        """Return whether any process has a GPU open, or any process that has run this task."""
-        return any(machine.find_gpu(each.pid) for each, usage in self._usage.items() if task in (None, *usage.tasks))
+    def _opens_gpu(self, task: str) -> bool:
+        """Return whether the first job of a task has opened a GPU in any process. That job may still be running."""
+        return any(
+            usage.gpu_task == task
+            or ((job := usage.first_job) and job.task == task and not job.had_gpu and machine.find_gpu(process.pid))
+            for process, usage in self._usage.items()
+        )
 
     def _read_gains(self) -> dict[tuple[str, int], int]:
         """Return what each running first job has added to its process so far, by task and process id."""
@@ -350,7 +360,7 @@ class Scaler:
             if name not in self._task_bytes:
                 sizes[name] = max(sizes.get(name, 0), gain)
         wanted = scaling.GROWTH_FACTOR * self._count_processes(task)
-        needed, holds_gpu = sizes.get(task, 0), self._holds_gpu(task)
+        needed, holds_gpu = sizes.get(task, 0), self._opens_gpu(task)
         if not wanted or (needed <= _MAX_LIGHT_BYTES and not holds_gpu):
             return wanted
         if SYSTEM_CLOCK.monotonic() < self._refused_at.get(task, -math.inf) + _MEMORY_INTERVAL_S:  # Measuring is slow.
@@ -387,12 +397,14 @@ class Scaler:
             self._watching = None
 
     async def _grow_at_once(self) -> bool:
-        """Add forks for the waiting jobs if those are known to need little CPU, and return whether there were any."""
+        """Add forks if all running and waiting jobs are known to need little CPU, and return whether there were any."""
         waiting = self._pool.waiting_tasks
         if not (waiting and self._pool.forks_application and self._idling_tasks.issuperset(waiting)):
             return False
-        busy = self._usage.keys() - self._pool.idle
-        return await self._grow({process: RunningJob(process.task_name, computing=0.0) for process in busy})
+        tasks = {process: process.task_name for process in self._usage.keys() - self._pool.idle}
+        if not self._idling_tasks.issuperset(tasks.values()):  # The CPUs may be busy.
+            return False
+        return await self._grow({process: RunningJob(task, computing=0.0) for process, task in tasks.items()})
 
     async def _sample(self, needed: int) -> dict[TaskProcess, RunningJob] | None:
         """Describe the running jobs once other jobs have kept waiting. Returns None if those have stopped waiting."""
@@ -569,7 +581,8 @@ class Scaler:
             reserved += 2 * self._process_bytes  # For the new worker process and its first task process.
         files = machine.count_spare_files() if self._usage else None  # The reserve must not prevent the first process.
         free = None if free is None else max(0, free - reserved)
-        return Memory(self._process_bytes, free, allowed, files, self._imports_gpu or self._holds_gpu())
+        holds_gpu = self._imports_gpu or any(machine.find_gpu(process.pid) for process in self._usage)
+        return Memory(self._process_bytes, free, allowed, files, holds_gpu)
 
 
 def measure_own_size() -> int:

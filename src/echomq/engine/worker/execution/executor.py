@@ -921,6 +921,7 @@ class Executor:
             self._cancel_timeouts.discard(job, self._cancel_timeout_ms(job))
             self._kill_timeouts.discard(job, self._cancel_timeout_ms(job))
             self.stuck.discard(job)
+            self.awaiting_process.discard(job)
             if job.process is not None:  # The job was stopped while it waited for a task process.
                 job.process.abort(asyncio.CancelledError())
             # If this attempt had lost its lease, the job's next attempt in this worker may be waiting for it to exit.
