@@ -4,14 +4,13 @@
 # ruff: noqa: SLF001
 
 import re
+import sys
 from collections.abc import Callable, Sequence
 from operator import attrgetter, itemgetter
 from typing import Any, Final
 
-from echomq._utils.lazy import LazyModule
 from echomq.features.steps.identity import InvalidItemsError
 
-_db: Final[Any] = LazyModule("django.db")
 _OVER: Final = re.compile(r"\bover\b", re.IGNORECASE)
 
 
@@ -95,8 +94,8 @@ class SortValues:
 
     def filter_after(self, values: Sequence[object]) -> Any:
         """Return the rows that come after a row with these values. The database compares, as it does to sort."""
-        q = _db.models.Q
-        is_null_largest = _db.connections[self.queryset.db].features.nulls_order_largest
+        q = sys.modules["django.db"].models.Q
+        is_null_largest = sys.modules["django.db"].connections[self.queryset.db].features.nulls_order_largest
         after, equal = q(pk__in=[]), q()
         for name, term, value in zip(self.columns, self._terms, values, strict=True):
             is_null = q((f"{name}__isnull", True))
