@@ -33,7 +33,7 @@ MANUAL = {
     "unique-and-batch": 1400,
     "workflows": 1200,
     "durable-tasks": 2700,
-    "recipes": 1500,
+    "recipes": 1050,
     "hooks": 1500,
     "models": 1600,
     "testing": 1300,
@@ -42,7 +42,7 @@ MANUAL = {
     "transactions": 1700,
     "celery": 2200,
     "porting": 2000,
-    "workers": 2800,
+    "workers": 3050,
     "deployment": 1500,
     "server": 3100,
     "high-availability": 1700,
@@ -51,7 +51,7 @@ MANUAL = {
     "security": 1800,
     "troubleshooting": 1800,
     "guarantees": 2500,
-    "benchmarks": 1650,
+    "benchmarks": 1850,
     "stability": 400,
 }
 INTERNALS = {

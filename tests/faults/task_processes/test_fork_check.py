@@ -34,7 +34,7 @@ UNSAFE = {
     "mapping": ("import mmap; counter = mmap.mmap(-1, 8)", "shared memory"),
     "child": ("program = subprocess.Popen(['sleep', '600'])", "process sleep"),
     "timer": ("signal.setitimer(signal.ITIMER_VIRTUAL, 3600)", "timer"),
-    "generator": ("import numpy; rng = numpy.random.default_rng(7)", "NumPy"),
+    "generator": ("import numpy; rng = numpy.random.default_rng()", "random value", HERE),
     "uuid": ("import uuid; NAME = uuid.uuid4()", "random value", HERE),
     "uuid1": ("import uuid; NAME = uuid.uuid1()", "random value", HERE),
     "draw": ("NAME = ''.join(random.choices('abcdef', k=8))", "random value", HERE),
@@ -100,11 +100,21 @@ async def test_safe_import_runs_once_and_its_forks_draw_their_own_numbers(shop: 
 
 async def test_forks_keep_the_seeds_that_were_chosen(shop: Project) -> None:
     numpy = pytest.importorskip("numpy")
-    async with shop.start("import numpy; random.seed(3); numpy.random.seed(4); FIRST = random.random()") as worker:
+    code = "import numpy; random.seed(3); numpy.random.seed(4); rng = numpy.random.default_rng(2**127)"
+    async with shop.start(f"{code}; FIRST = random.random()") as worker:
         reference = random.Random(3)
         expected = [reference.random(), reference.random(), numpy.random.RandomState(4).random()]
         assert await shop.run_in_new_processes("[FIRST, random.random(), numpy.random.random()]") == [expected] * 2
+        assert await shop.run("rng.random()") == numpy.random.default_rng(2**127).random()
         assert count_imports(worker) == 1
+
+
+async def test_forks_reseed_the_numpy_generators_of_a_library(shop: Project) -> None:
+    code = "import numpy\ndef draw(new=numpy.random.default_rng(), old=numpy.random.RandomState()):\n"
+    code += "    return [new.random(), old.random()]"
+    async with shop.start("import library", PYTHONPATH=install(shop, "library", code)) as worker:
+        first, second = await shop.run_in_new_processes("library.draw()")
+        assert (set(first) & set(second), count_imports(worker)) == (set(), 1)
 
 
 @pytest.mark.parametrize(
@@ -244,14 +254,11 @@ async def test_killing_the_template_costs_no_job(shop: Project) -> None:
         job = await shop.enqueue("[print('running'), [time.sleep(0.02) for _ in iter(Path('go').exists, True)], 1][2]")
         await worker.wait_for_output("running")
         find_template(worker).kill()
+        await worker.wait_for_log(") started", times=2)
         assert len(set(await shop.run_in_new_processes("os.getpid()"))) == 2
         (shop.folder / "go").touch()
         assert await job.aresult(timeout=60) == 1
-
-        async def is_reported() -> bool:
-            return (await shop.report()).forks_application is False
-
-        await eventually(is_reported)
+        assert ((await shop.report()).forks_application, count_imports(worker)) == (True, 2)
 
 
 async def test_preload_refuses_an_import_that_has_opened_a_gpu(shop: Project) -> None:

@@ -12,9 +12,9 @@ from tests.support.servers import RealServer
 pytestmark = pytest.mark.postgres
 
 DATABASE = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres"}
-MEET = """
+GATHER = """
 @task
-def meet() -> int:
+def gather() -> int:
     import time
     Note.objects.create(text="arrived")
     while Note.objects.count() < 10:
@@ -85,9 +85,9 @@ def test_ten_jobs_with_a_pool_need_one_connection_each(
     project.configure(DATABASES={"default": DATABASE | {"OPTIONS": {"pool": True}}})
     project.manage("migrate", "--run-syncdb")
     with (project.path / "demo" / "tasks.py").open("a") as tasks:
-        tasks.write(MEET)
+        tasks.write(GATHER)
     with EchoMQ(valkey.url) as app, project.worker():
-        jobs = [app.task_by_name("demo.tasks.meet").enqueue() for _ in range(10)]
+        jobs = [app.task_by_name("demo.tasks.gather").enqueue() for _ in range(10)]
         assert len({job.result(100) for job in jobs}) == 10
         assert len(postgres.query(CLIENTS)) == 11
 

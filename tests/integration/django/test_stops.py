@@ -48,6 +48,7 @@ def start(project: Project, postgres: Postgres, valkey: RealServer) -> Iterator[
         environ: dict[str, Any] = postgres.environ | {
             "OVERRIDES": project.environ["OVERRIDES"],
             "DJANGO_SETTINGS_MODULE": "settings",
+            "ECHOMQ_PROCESS_POOL_SIZE": "1",
             "REDIS_URL": valkey.url.replace("valkey", "redis", valkey.url.startswith("valkey")),
             "ECHO_URL": f"http://127.0.0.1:{echo.server_port}",
         }

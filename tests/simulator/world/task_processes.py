@@ -12,6 +12,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
 from functools import partial
+from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import patch
@@ -25,6 +26,7 @@ from echomq.features.task_processes.child.channel import WorkerChannel
 from echomq.features.task_processes.child.loading import TaskCache
 from echomq.features.task_processes.ipc import INTERRUPT_SIGNAL, SHARED_CRASH_DUMP
 from echomq.features.task_processes.task_process import TaskProcess
+from echomq.wiring import worker
 from tests.simulator.world.kernel import Thread, WaitQueue, current_thread
 from tests.simulator.world.network import EventLoop, Network
 
@@ -62,7 +64,7 @@ class _Child:
     def _main(self) -> None:
         self.thread.block(_START_S)
         app = self._create_app()
-        loader = SimpleNamespace(load_app=lambda: app)
+        loader = SimpleNamespace(load_app=lambda: app, load=import_module)
         process_main.serve(WorkerChannel(cast("Any", self), self.flags), TaskCache(cast("Any", loader)))
         self._exit(0)
 
@@ -189,6 +191,7 @@ def simulated_task_processes(
     with ExitStack() as stack:
         for owner, replacements in (
             (TaskProcess, {"start": start}),
+            (worker, {"check_process_tasks": lambda _: None}),  # These processes need not import their tasks.
             (scaler, {"machine": _MACHINE, "read_memory": lambda _: MemoryUse(_SIZE, _SIZE, _SIZE)}),
             (scaler, {"available_cpus": lambda: 2, "TASK_PROCESS_BYTES": {}}),
             (lifespans, {"new_event_loop": lambda: EventLoop(network)}),

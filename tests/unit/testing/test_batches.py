@@ -56,7 +56,6 @@ def test_rejects_a_function_that_cannot_take_a_batch(test: MemoryApp, function: 
         ({"max_wait": -1}, InvalidOptionError),
         ({"per_lane": "yes"}, InvalidOptionError),
         ({"max_sizes": 5}, InvalidOptionError),
-        ({"executor": "process"}, InvalidTaskError),
     ],
 )
 def test_rejects_invalid_options(test: MemoryApp, options: dict[str, Any], error: type[Exception]) -> None:

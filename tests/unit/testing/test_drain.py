@@ -25,7 +25,7 @@ from echomq import (
     WorkerOptions,
 )
 from echomq._utils.errors import DrainLimitError
-from echomq.errors import DecodeError, InvalidOptionError, JobTimeoutError, UsageError
+from echomq.errors import DecodeError, JobTimeoutError, UsageError
 from echomq.protocol import CancelRequested, Claimed
 from echomq.protocol.jobs.records import Removed
 from echomq.tasks import Middleware
@@ -376,11 +376,11 @@ class TestExecution:
             test.drain()
             assert handle.result(timeout=0) == os.getpid()
 
-    def test_cpu_task_gets_no_resource_that_a_subprocess_would_lack(self) -> None:
+    def test_cpu_task_gets_the_resources_of_lifespans(self) -> None:
         with memory_app(cpu_app) as test:
-            greet.enqueue()
-            with pytest.raises(InvalidOptionError):
-                test.drain()
+            handle = greet.enqueue()
+            test.drain()
+            assert handle.result(timeout=0) == "hello"
 
     async def test_sync_task_sees_no_event_loop_in_async_test(self, test: MemoryApp) -> None:
         @test.app.task

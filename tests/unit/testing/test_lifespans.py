@@ -222,7 +222,7 @@ def test_dependent_task_on_another_queue_is_refused_by_every_drain(test: MemoryA
 def test_process_task_is_refused_although_its_lifespan_is_skipped(test: MemoryApp) -> None:
     add_lifespan(test.app, Iterator[Model], Model(), queues=["search"])
     test.app.task(queue="search", executor="process")(use_in_process)
-    with pytest.raises(InvalidTaskError, match="process task"):
+    with pytest.raises(InvalidTaskError, match="always runs in a task process"):
         test.drain("mail")
 
 

@@ -58,7 +58,6 @@ class ForkCheck:
             or _find_child_process(own_child)
             or _find_timer()
             or self.imports.find_unique_value()
-            or _find_numpy_generator()
         )
 
     def find_open_file(self, own_fds: Collection[int] = ()) -> str | None:
@@ -86,9 +85,8 @@ class ForkCheck:
             SYSTEM_CLOCK.sleep(_THREAD_EXIT_S)
         if (native_id := _find_missing_thread(fork_pid)) is None:
             return None
-        name = next((each.name for each in threading.enumerate() if each.native_id == native_id), None)
-        thread = "a thread in native code" if name is None else f"the thread {name}"
-        return f"the import has started {thread}{self.imports.locate_thread(native_id)}"
+        names = _list_threads(os.getpid()) | {each.native_id: each.name for each in threading.enumerate()}
+        return f"the import has started the thread {names.get(native_id, '')}{self.imports.locate_thread(native_id)}"
 
     def _find_mapping(self) -> str | None:
         paths = (path for _, path in _list_shared_mappings() - self._mappings if not _is_metrics_file(path))
@@ -141,17 +139,6 @@ def _find_child_process(own_child: int | None) -> str | None:
 def _find_timer() -> str | None:
     timers = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
     return "the import has started an interval timer" if any(signal.getitimer(each)[0] for each in timers) else None
-
-
-def _find_numpy_generator() -> str | None:
-    """The global generator does not count, because a fork reseeds it. Nor does a `RandomState` with a chosen seed."""
-    if (numpy := sys.modules.get("numpy.random")) is None:
-        return None
-    base, shared = numpy.BitGenerator, numpy.get_bit_generator()
-    generators = [each for each in gc.get_objects() if issubclass(type(each), base)]
-    if any(each is not shared and each.seed_seq is not None for each in generators):
-        return "the import has created a NumPy generator, whose numbers would repeat"
-    return None
 
 
 def _find_missing_thread(fork_pid: int) -> int | None:

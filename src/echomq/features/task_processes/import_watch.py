@@ -9,6 +9,7 @@ generator does not show whether its seed was chosen. A socket or a thread does n
 
 import _socket
 import _thread
+import gc
 import os
 import random  # noqa: TID251 - the application's generators
 import socket
@@ -35,7 +36,7 @@ _ENTROPY_SOURCES: Final = (
     vars(uuid).get("_generate_time_safe"),
 )
 _SAFE_CALLERS: Final = (
-    *("echomq.", "logging.", "loguru.", "tempfile._get_default_tempdir"),
+    *("bson.", "echomq.", "logging.", "loguru.", "tempfile._get_default_tempdir"),
     *("opentelemetry.", "prometheus_client.", "redis.", "sentry_sdk.", "valkey."),
 )
 """These do not keep the value, or they notice a fork."""
@@ -65,7 +66,10 @@ class ImportWatch:
         self._directories: dict[str, _Stack] = {}
         self._creators: weakref.WeakKeyDictionary[Any, _Stack] = weakref.WeakKeyDictionary()  # Of sockets and threads.
         self._unseeded: weakref.WeakSet[random.Random] = weakref.WeakSet([_GLOBAL_GENERATOR])
-        self._seeded_libraries: set[str] = set()
+        self._drawn_seeds: set[object] = (
+            set()
+        )  # NumPy's generators remember their seeds, but not where those came from.
+        self._has_restored_numpy = self._has_seeded_torch = False
         self._restores: list[Callable[[], None]] = []
         self._handlers: dict[int, Callable[[FrameType, Any], None]] = {
             **dict.fromkeys(map(id, filter(None, _ENTROPY_SOURCES)), self._record_entropy),
@@ -84,6 +88,8 @@ class ImportWatch:
         monitoring.use_tool_id(tool, "echomq")
         monitoring.register_callback(tool, monitoring.events.CALL, self._on_call)
         monitoring.set_events(tool, monitoring.events.CALL)
+        monitoring.register_callback(tool, monitoring.events.PY_RETURN, lambda *args: self._drawn_seeds.add(args[-1]))
+        monitoring.set_local_events(tool, random.SystemRandom.getrandbits.__code__, monitoring.events.PY_RETURN)
         try:
             yield
         finally:
@@ -96,7 +102,8 @@ class ImportWatch:
         for stack in self._entropy_calls:
             own = next((index for index, frame in enumerate(stack) if self._is_own(frame)), None)
             if own is not None and not any(frame.function.startswith(_SAFE_CALLERS) for frame in stack[:own]):
-                return f"the import has asked for a random value or the process id{self._locate(stack)}"
+                callee = f", through {stack[own - 1].function}" if own else ""
+                return f"the import has asked for a random value or the process id{self._locate(stack)}{callee}"
         for path, stack in self._directories.items():
             if Path(path).exists():  # An exit hook would delete it when the first fork exits.
                 return f"the import has created the temporary directory {path}{self._locate(stack)}"
@@ -113,13 +120,21 @@ class ImportWatch:
         return self._locate_first(each for each in threads if each.native_id == native_id)
 
     def save_generators(self) -> None:
-        """Save the global generators of `random` and NumPy if their seeds were chosen, because a fork reseeds them."""
+        """Decide what a fork does to each generator, after it has reseeded the global ones of `random` and NumPy."""
         if _GLOBAL_GENERATOR not in self._unseeded:
             self._restores.append(partial(_GLOBAL_GENERATOR.setstate, _GLOBAL_GENERATOR.getstate()))
-        if "numpy" in self._seeded_libraries:
-            state = (numpy := sys.modules["numpy.random"]).get_state(legacy=False)
-            if not _is_current_time(int(state["state"].get("key", [0])[0])):  # The state begins with the seed.
-                self._restores.append(partial(numpy.set_state, state))
+        if (numpy := sys.modules.get("numpy.random")) is None:
+            return
+        base, shared = numpy.BitGenerator, numpy.get_bit_generator()
+        # `numpy.random.seed` discards the `seed_seq`, and starts the state with the seed.
+        if shared.seed_seq is None and not (
+            self._has_restored_numpy or _is_current_time(int(shared.state["state"]["key"][0]))
+        ):
+            self._restores.append(partial(numpy.set_state, numpy.get_state()))
+        for each in [each for each in gc.get_objects() if issubclass(type(each), base) and each is not shared]:
+            seed = getattr(each.seed_seq, "entropy", None)
+            if type(seed) is int and (seed in self._drawn_seeds or _is_current_time(seed)):
+                self._restores.append(partial(_reseed_numpy, each))
 
     def restore_generators(self) -> None:
         """Give a fork the random numbers that an import of its own would have given it."""
@@ -127,7 +142,7 @@ class ImportWatch:
             random.Random.seed(generator)
         for restore in self._restores:
             restore()
-        if "torch.random" in sys.modules and "torch" not in self._seeded_libraries:
+        if "torch.random" in sys.modules and not self._has_seeded_torch:
             sys.modules["torch"].default_generator.seed()
         if (sqlite := sys.modules.get("sqlite3")) is not None:
             with suppress(sqlite.Error):  # SQLite reseeds `random()` when a new process opens a file.
@@ -174,16 +189,11 @@ class ImportWatch:
             (self._unseeded.add if seed is None or _is_current_time(seed) else self._unseeded.discard)(generator)
 
     def _record_numpy_call(self, _frame: FrameType, function: object) -> None:
-        self._record_library_call("numpy", function, "seed")
+        self._has_restored_numpy |= getattr(function, "__name__", "") == "set_state"
 
     def _record_torch_call(self, _frame: FrameType, function: object) -> None:
-        self._record_library_call("torch", function, "manual_seed")
-
-    def _record_library_call(self, library: str, function: object, seeding_name: str) -> None:
-        if (name := getattr(function, "__name__", "")) == seeding_name:
-            self._seeded_libraries.add(library)
-        elif name == "set_state":
-            self._seeded_libraries.discard(library)
+        if (name := getattr(function, "__name__", "")) in ("manual_seed", "seed", "set_state"):
+            self._has_seeded_torch = name == "manual_seed"
 
     def _is_own(self, frame: _Frame) -> bool:
         package = frame.function.partition(".")[0]
@@ -194,6 +204,10 @@ class ImportWatch:
 
     def _locate_first(self, created: Iterable[object]) -> str:
         return next((self._locate(self._creators[each]) for each in created), "")
+
+
+def _reseed_numpy(generator: Any) -> None:
+    generator.state = type(generator)().state
 
 
 def _find_global(module: str, name: str) -> object:

@@ -563,7 +563,10 @@ class Scaler:
     def _publish(self) -> None:
         """Update the size of a new process, and tell the supervisor what a replacement of this worker does not need."""
         measured = [usage for usage in self._usage.values() if usage.latest.own.resident]
-        self._process_bytes = max((usage.resting_bytes for usage in measured), default=self._process_bytes)
+        sizes = [usage.resting_bytes for usage in measured]
+        if not self._pool.forks_application:  # A new process also needs what the earlier forks share.
+            sizes += [usage.resting_resident_bytes for each, usage in self._usage.items() if each.has_inherited_app]
+        self._process_bytes = max(sizes, default=self._process_bytes)
         if self._job_table is not None:
             total = sum(usage.size_bytes for usage in measured)
             self._job_table[TableField.EXTRA_POOL_BYTES] = max(0, total - self._process_bytes)

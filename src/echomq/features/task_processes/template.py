@@ -20,7 +20,7 @@ import socket
 import sys
 import time  # noqa: TID251 - only for `tzset`
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -97,11 +97,13 @@ class Template(ForkClient):
                     self.refuse(str(error))
             return None
 
-    async def watch(self) -> None:
-        """Reap the template if it dies. Its forks go on."""
+    async def watch(self, replace_worker: Callable[[], None]) -> None:
+        """Reap the template if it dies. Its forks go on, but only a new worker process can fork the application."""
         if self.pid is not None:
             await self.wait_exited()
             self._give_up("has died")
+            if self.has_application:
+                replace_worker()
 
     def close(self) -> None:
         """End the template. Idempotent. Do not call this while `watch` runs."""
@@ -118,9 +120,8 @@ class Template(ForkClient):
 
     def _give_up(self, problem: str) -> None:
         if self.pid is not None:
-            LOG.warning("The template of the task processes %s, so new ones will take longer to start", problem)
-            if self.has_application:
-                self.has_application, self.refusal = False, f"the process from which they were forked {problem}"
+            effect = "this worker process is replaced" if self.has_application else "new ones will take longer to start"
+            LOG.warning("The template of the task processes %s, so %s", problem, effect)
             self._kill()
 
 

@@ -424,7 +424,7 @@ class _WorkerProcess:
         if self._fork_server is not None:
             monitors.append(self._watch_fork_server(self._fork_server))
         if self._template is not None:
-            monitors.append(self._template.watch())
+            monitors.append(self._template.watch(partial(self._retire, "the template has died")))
         return monitors
 
     async def _watch_fork_server(self, server: ForkClient) -> None:

@@ -8,6 +8,7 @@ import os
 import queue
 import random
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import django
@@ -152,3 +153,10 @@ def mixed(seed: int, is_endless: bool) -> None:
     random.Random(seed).shuffle(actions)
     for action in itertools.cycle(actions) if is_endless else actions:
         action(str(seed))
+
+
+if os.environ.get("PINS_DEFAULT_JOBS"):  # As in `pin_default_jobs`, which this project cannot import.
+
+    @app.lifespan(queues=["default"])
+    def pinned() -> Iterator[None]:
+        yield

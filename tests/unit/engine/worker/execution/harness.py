@@ -21,6 +21,7 @@ from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.execution.thread_pool import ThreadPool
+from echomq.engine.worker.execution.thread_turns import ThreadTurns
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.queue_resources import QueueResources
 from echomq.engine.worker.telemetry.stats import WorkerStats
@@ -47,6 +48,7 @@ class ExecutorHarness:
         self.threads = ThreadPool(2, "harness")
         self.processes = ProcessPool(1)
         self.isolation = Isolation()
+        self.turns: ThreadTurns | None = None
         self.stats = WorkerStats()
         self.finished: list[tuple[ActiveJob, AckAction]] = []
         self.interrupts: list[KeyboardInterrupt] = []
@@ -65,6 +67,7 @@ class ExecutorHarness:
             lifespan_resources=self.lifespan_resources,
             middleware=state_of(self.app).middleware,
             isolation=self.isolation,
+            turns=self.turns,
             on_interrupt=self.interrupts.append,
         )
         queue = make_resources(self.app, self.app.ajobs("mail").keys)
