@@ -277,7 +277,10 @@ class _Simulation:
         """Run in a new task process, which has the release of its worker."""
         thread = current_thread()
         self._behavior.task_processes[thread] = thread.ident
-        return self._releases[thread.process].copy().app
+        app = self._releases[thread.process].copy().app
+        if self._database is not None:  # Without the worker's middleware, the process would refuse every task.
+            install(app, self._database.engine, outbox=True)
+        return app
 
     async def _serve_producer(self) -> None:
         """Run in the producer's process."""
