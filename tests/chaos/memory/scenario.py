@@ -36,13 +36,12 @@ def run_memory(seed: int, directory: Path, *, module: str | None, source: Path |
     """Run once, and return the broken guarantees. The arguments are those of `run_deploy`."""
     rng, history = random.Random(seed), open_history(directory)
     processes, is_preloaded, room = rng.choice([1, 1, 2, 3]), rng.random() < 0.5, rng.randint(150, 300)
-    is_default = processes == 1  # Its first task process enters the lifespan too.
-    # An idle command has a supervisor, worker processes with one task process each, and perhaps a fork server.
-    models = 1 if is_preloaded else processes + is_default
-    limit = room + _MODEL * models + _IDLE_PROCESS * (1 + 2 * processes + (is_preloaded or is_default))
+    # An idle command has a supervisor, and worker processes with one task process each, which enters the lifespan too.
+    models, fork_servers = (1, 1) if is_preloaded else (2 * processes, processes)
+    limit = room + _MODEL * models + _IDLE_PROCESS * (1 + 2 * processes + fork_servers)
     max_crashes = rng.randint(1, 3)  # A low limit gets more jobs to the run after which a kill is final.
     flags = [f"--max-crashes={max_crashes}"]
-    flags += [] if is_default else [f"--processes={processes}", f"--process-pool-size={processes}"]
+    flags += [] if processes == 1 else [f"--processes={processes}", f"--process-pool-size={processes}"]
     flags += ["--preload"] * is_preloaded + [f"--max-memory={_MODEL + room}M"] * (rng.random() < 0.5)
     environment = {"CHAOS_IMPORTED_MODEL" if is_preloaded else "CHAOS_LIFESPAN_MODEL": str(_MODEL)}
     environment |= {"CGROUP_DIR": create_cgroup(directory, limit * MIB)} if rng.random() < 0.5 else {}
