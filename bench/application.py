@@ -60,7 +60,7 @@ VARIANTS = {
     "echomq-no-preload": Variant("echomq", f"{ECHOMQ} --no-preload"),
     "celery": Variant("celery", CELERY),
     "celery-freeze": Variant("celery", CELERY, environ={"BENCH_FREEZE": "1"}),
-    "dramatiq": Variant("dramatiq", "dramatiq peers.website.others"),
+    "dramatiq": Variant("dramatiq", "dramatiq peers.website.others", slots=8),  # One process may fetch all jobs.
     "isolated": Variant("echomq", ECHOMQ, slots=0, environ={"BENCH_TASK": "isolated"}),
     "rq": Variant("rq", "peers.website.others", slots=0),
 }
@@ -98,12 +98,12 @@ def measure_worker(run: Run, slots: int) -> Sample:
         return {"jobs_per_s": 300 / run.time(300, 0)}
     sample = {"burst_s": run.time(100, 0.2)}
     finished = run.count("finished")
-    run.time(slots, hold_s := 4 + slots / 10, until="started")
-    time.sleep(hold_s / 4)
+    run.time(slots, TIMEOUT_S, until="started")
+    time.sleep(SETTLE_S)
     sample["memory_mb"] = run.worker.memory_bytes() / 1e6
-    if run.count("finished") != finished:
-        raise run.worker.error("did not run all jobs at once")
+    (release := run.events.with_name("release")).touch()
     run.wait("finished", finished + slots)
+    release.unlink()
     before = run.worker.cpu_s()
     run.time(20, 60, until="started", timeout=0.5)
     time.sleep(SETTLE_S)

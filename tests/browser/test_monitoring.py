@@ -2,11 +2,14 @@
 
 import re
 from collections.abc import Callable
+from types import SimpleNamespace
 
+import pytest
 from playwright.sync_api import Locator, Page, Route, expect
 
 from echomq import EchoMQ, Every, Worker
 from echomq.app import state_of
+from echomq.features.admin.reporting.reporter import StatusReporter
 from echomq.protocol import NewSchedule
 from echomq.protocol.monitoring.calls import record_series
 from echomq.protocol.schedules.records import StoredSchedule
@@ -156,6 +159,26 @@ def test_workers_show_their_tasks_and_jobs(page: Page, deployment: Deployment, d
     with running(Worker(deployment.app, "reports", options=fast_options())):
         expect(page.get_by_role("rowheader")).to_have_count(2)
     expect(page.get_by_role("rowheader")).to_have_count(1)
+
+
+def test_workers_say_why_they_do_not_fork(
+    page: Page, app: EchoMQ, dashboard: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reason = f"the import has opened a connection to 10.1.2.3:5432 at /srv/shop/{HOSTILE}.py:12"
+    forks = SimpleNamespace(has_application=False, refusal=reason)
+    monkeypatch.setattr(StatusReporter, "__init__", override_forks(StatusReporter.__init__, forks))
+    with running(Worker(app, "reports", options=fast_options())):
+        page.goto(f"{dashboard(app)}/workers")
+        expect(page.get_by_text("Imports in each process")).to_be_visible()
+        check_page(page)
+        page.get_by_role("rowheader").get_by_role("link").click()
+        expect(page.get_by_text(reason)).to_be_visible()
+        check_page(page, "details")
+
+
+def override_forks(initialize: Callable[..., None], forks: object) -> Callable[..., None]:
+    """A `Worker` in this process has no template, so give its reporter a stand-in."""
+    return lambda *args, **kwargs: initialize(*args, **kwargs | {"forks": forks})
 
 
 def test_schedules_can_be_paused_resumed_and_run(page: Page, deployment: Deployment, dashboard: Serve) -> None:

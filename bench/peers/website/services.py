@@ -21,14 +21,15 @@ def record(event: str) -> None:
 
 
 def work(seconds: float) -> None:
-    """Render a small report, and wait as for an API."""
+    """Render a small report, and wait as for an API. The file `release` ends the wait early."""
     record("started")
     if seconds:
         totals = pd.DataFrame({"day": [number % 7 for number in range(200)], "amount": range(200)}).groupby("day").sum()
         values = {"link": reverse("wagtailadmin_home"), "totals": totals["amount"].tolist()}
         Template("{{ link }}{% for total in totals %} {{ total }}{% endfor %}").render(Context(values))
     deadline = time.monotonic() + seconds
-    while (remaining := deadline - time.monotonic()) > 0:
+    release = Path(os.environ["BENCH_DIRECTORY"], "release")
+    while (remaining := deadline - time.monotonic()) > 0 and not release.exists():
         time.sleep(min(remaining, 0.2))  # Dramatiq cannot interrupt a sleep.
     record("finished")
 
