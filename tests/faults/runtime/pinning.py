@@ -4,12 +4,13 @@ import os
 from collections.abc import Iterator
 
 from echomq import EchoMQ
+from echomq.app import state_of
 
 
 def pin_default_jobs(app: EchoMQ) -> None:
     """Name every queue in a lifespan, if `start_worker` has asked for that. Call this after the last task."""
     if os.environ.get("PINS_DEFAULT_JOBS"):
 
-        @app.lifespan(queues=sorted(app.registry.queues))
+        @app.lifespan(queues=sorted(state_of(app).registry.queues))
         def pinned() -> Iterator[None]:
             yield

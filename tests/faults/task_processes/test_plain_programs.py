@@ -106,9 +106,12 @@ async def test_cpu_time_includes_a_process_pool(shop: Project) -> None:
     async def read_cpu_time() -> float:
         return sum(each.cpu_time or 0 for each in await shop.app.ainspector().task_stats("default"))
 
+    async def is_reported() -> bool:
+        return await read_cpu_time() > 0
+
     async with shop.start(code, "--report-interval=0.2"):
         await shop.run(task="delegate")
-        await eventually(read_cpu_time)
+        await eventually(is_reported)
         assert await read_cpu_time() >= 0.95
 
 
