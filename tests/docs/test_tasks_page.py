@@ -35,6 +35,7 @@ def test_defaults_match_the_code() -> None:
         "queue": (task.queue, "default", 'normally "default"'),
         "lane": (task.lane, None, "If omitted, a job inherits"),
         "priority": (task.priority, 0, "Defaults to 0."),
+        "reuse_process": (task.reuses_process, True, "Defaults to True."),
         "max_attempts": (task.policy.max_attempts, None, f"the worker's setting, normally {worker.max_attempts}."),
         "timeout": (task.timeout_ms, None, "Defaults to no limit."),
         "hard_timeout": (task.grace_ms, None, "Defaults to `timeout` plus `cancel_timeout`."),

@@ -2,4 +2,5 @@
 
 import django
 
-django.setup()
+if __name__ == "__mp_main__":
+    django.setup()
