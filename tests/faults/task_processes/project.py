@@ -1,5 +1,6 @@
 """An application that each test writes itself, and a default worker for it."""
 
+import asyncio
 import contextlib
 import os
 import textwrap
@@ -63,13 +64,16 @@ class Project:
     async def run_in_new_processes(self, expression: str) -> list[Any]:
         return [await self.run(expression, task="evaluate_once") for _ in range(2)]
 
-    async def run_together(self, count: int) -> list[int]:
+    async def run_together(self, count: int, *, gap_s: float = 0) -> list[int]:
         """Run jobs that each wait until all have started, and return their pids."""
         meeting = self.folder / f"meeting-{len([*self.folder.glob('meeting-*')])}"
         meeting.mkdir()
         arrive = f"Path({str(meeting)!r}, str(os.getpid())).touch()"
         wait = f"[time.sleep(0.02) for _ in iter(lambda: len(os.listdir({str(meeting)!r})), {count})]"
-        jobs = [await self.enqueue(f"({arrive}, {wait}, os.getpid())[2]") for _ in range(count)]
+        jobs = []
+        for _ in range(count):
+            jobs.append(await self.enqueue(f"({arrive}, {wait}, os.getpid())[2]"))
+            await asyncio.sleep(gap_s)
         return [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs]
 
     async def report(self) -> WorkerInfo:

@@ -145,5 +145,5 @@ async def test_pool_grows_without_sampling_for_a_task_that_has_mostly_waited(sho
     code = "from echomq.features.task_processes import scaler; scaler._SAMPLE_INTERVAL_S = 3600"
     async with shop.start(code) as worker:
         await shop.run("time.sleep(1)")
-        assert len(set(await shop.run_together(10))) == 10
+        assert len(set(await shop.run_together(10, gap_s=0.1))) == 10  # The line empties after each fork.
         assert len(psutil.Process(worker.pid).children(recursive=True)) == 12  # With the worker and its template.

@@ -390,6 +390,8 @@ class Scaler:
             while self._usage and self._pool.count < self._pool.size and self._pool.may_grow and not self._is_full:
                 if await self._grow_at_once():
                     continue
+                if self._pool.forks_application and not self._pool.waiting_tasks:
+                    return  # Sampling now would delay the fork for the next job that has to wait.
                 if (running := await self._sample(samples)) is None:
                     return
                 samples = _SAMPLES_BETWEEN_STEPS if await self._grow(running) else _SAMPLES_BEFORE_GROWTH
