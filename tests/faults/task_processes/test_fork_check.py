@@ -63,7 +63,9 @@ def count_refusals(worker: WorkerCommand) -> int:
 
 
 def find_template(worker: WorkerCommand) -> psutil.Process:
-    (template,) = (each for each in psutil.Process(worker.pid).children(recursive=True) if each.name() == TEMPLATE_NAME)
+    """A new fork has the template's name for a moment too, so only look at the children of the worker process."""
+    (worker_process,) = psutil.Process(worker.pid).children()
+    (template,) = (each for each in worker_process.children() if each.name() == TEMPLATE_NAME)
     return template
 
 
