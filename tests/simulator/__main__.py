@@ -7,6 +7,7 @@ import os
 import secrets
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -56,8 +57,9 @@ def _judge_all(plans: list[Plan], *, jobs: int, trace: int) -> Iterator[tuple[Pl
     elif jobs == 1 or len(plans) == 1:
         yield from map(_judge, plans)
     else:
-        with multiprocessing.get_context("fork").Pool(jobs) as pool:
-            yield from pool.imap(_judge, plans)
+        # If a process crashes, this executor raises an error, whereas `multiprocessing.Pool` would wait forever.
+        with ProcessPoolExecutor(jobs, multiprocessing.get_context("fork")) as pool:
+            yield from pool.map(_judge, plans)
 
 
 def _write_shrunk(plan: Plan, name: str) -> None:

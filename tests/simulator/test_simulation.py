@@ -1,5 +1,6 @@
 import json
 import os
+import signal
 import subprocess
 import sys
 from itertools import pairwise
@@ -53,6 +54,12 @@ def test_a_fault_makes_a_running_job_start_again(fault: str) -> None:
     history = simulate(Plan(1, {"a": {}}, events if fault == "freeze" else events[:2]))
     assert [run.outcome == "success" for run in history.all(Run)] == [False, True]
     assert check(history) == {}
+
+
+def test_a_killed_worker_leaves_the_real_sigterm_handler_alone() -> None:
+    handler = signal.getsignal(signal.SIGTERM)
+    simulate(Plan(1, {"a": {}}, [Event(0.5, "enqueue", [Call(1, "a", work=8)]), Event(1, "kill", worker=0)]))
+    assert signal.getsignal(signal.SIGTERM) is handler
 
 
 @pytest.mark.parametrize(("blocks", "seconds"), [(False, 0.25), (True, 2)])

@@ -153,8 +153,9 @@ def virtual_runtime(network: Network, random: Random, on_log: Callable[[logging.
         for name in ("echomq", "asyncio"):
             logger = logging.getLogger(name)
             stack.enter_context(patch.multiple(logger, handlers=[_LogHandler(on_log)], propagate=False))
-        # The log threads belong to the interpreter, which all simulated processes share.
+        # The log threads and the signal handlers belong to the interpreter, which all simulated processes share.
         stack.enter_context(patch("echomq.wiring.worker.queue_records", nullcontext))
+        stack.enter_context(patch("echomq.wiring.worker.stop_on_sigterm", lambda *_, **__: nullcontext()))
         for owner, name, replacement in _replacements(network):
             original = getattr(owner, name)
             for each in (owner, *_find_importers(name, original)):
