@@ -21,7 +21,7 @@
 #   make test-newest-python run test-fast on Python 3.15, which it finds or installs
 #   make test-windows  run tests/windows with Python for Windows under Wine (needs x86-64 Linux and micromamba)
 #   make test-upgrade  run the last release's examples on this tree, and finish every release's stored work (needs the Git history and PostgreSQL)
-#   make test-all      run all that CI only samples, the extended tests and every chaos scenario, with new seeds (needs PostgreSQL)
+#   make test-all      run all that CI only samples, the extended tests and every chaos scenario, with new seeds (needs Chromium and PostgreSQL)
 #   make test-long     run long property tests, repeated worker kills and 10,000 new simulations
 #   make simulate      check the guarantees on random deployments in virtual time (ARGS=--help)
 #   make chaos         kill, freeze, partition and reshard real deployments under load (ARGS=--help)
@@ -192,7 +192,7 @@ test-all:
 	$(MAKE) simulate ARGS="--seeds 2000 $(if $(START),--start $(START))"
 	$(MAKE) test types test-slow test-newest-python test-servers test-django6 test-torch fuzz \
 		ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
-	$(MAKE) test-lowest chaos ARGS=
+	$(MAKE) test-lowest test-browser chaos ARGS=
 	$(MAKE) simulate ARGS="--seeds 600 --start 0"
 
 simulate: $(DEV)

@@ -37,6 +37,7 @@ _numbers = itertools.count()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--extended", action="store_true", help="also run extended tests and all sampled parameter sets")
     parser.addoption("--one-in", type=int, default=1, metavar="N", help="run one in N tests of each file")
+    parser.addoption("--sample", type=int, default=0, metavar="K", help="which of the N samples of --one-in to run")
     parser.addoption("--explore", action="store_true", help="draw new examples and a new test order")
     for marker, program in _PROGRAMS.items():
         parser.addoption(f"--{marker}", action="store_true", help=f"also run the tests that need {program}")

@@ -38,7 +38,7 @@ jobs:
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
         with:
           python-version: "3.15" # `make test-all` repeats the fast tests on the newest version.
-      - run: apt-get update && apt-get install --yes --no-install-recommends npm clang libclang-rt-dev postgresql
+      - run: apt-get update && apt-get install --yes --no-install-recommends npm clang libclang-rt-dev postgresql chromium-headless-shell fonts-dejavu-core
       - run: make ${{ matrix.target }}
       - if: failure()
         uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0

@@ -89,6 +89,7 @@ def test_samples_keep_each_file_and_the_extended_run_has_every_case(tmp_path: Pa
     sampled = collect("--one-in", "4")
     assert sampled >= always
     assert 10 < len(sampled & repeated["lua"]) < 40
+    assert collect("--one-in", "2", "--sample", "6") | collect("--one-in", "2", "--sample", "7") >= repeated["lua"]
     assert collect("test_sampled.py::test_repeated") == set().union(*repeated.values())
 
 

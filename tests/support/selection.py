@@ -47,12 +47,13 @@ class _Case:
 
 
 class Selection:
-    """A pytest plugin that implements the `extended` and `sample` markers, and `--one-in`."""
+    """A pytest plugin that implements the `extended` and `sample` markers, `--one-in` and `--sample`."""
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
         self._is_extended: bool = config.getoption("--extended")
         self._one_in: int = config.getoption("--one-in")
+        self._sample: int = config.getoption("--sample")
         expression = config.getoption("markexpr")
         self._tiers = Expression.compile(expression) if _TIER_EXPRESSION.fullmatch(expression) else None
         self._named = {argument.rpartition("::")[2] for argument in config.args}
@@ -95,7 +96,7 @@ class Selection:
             return True
         is_first = (path, case.body) not in self._covered
         self._covered.add((path, case.body))
-        return is_first or zlib.crc32(case.name.encode()) % one_in == 0
+        return is_first or zlib.crc32(case.name.encode()) % one_in == self._sample % one_in
 
 
 def _apply_counts(cases: list[_Case]) -> list[_Case]:

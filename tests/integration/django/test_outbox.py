@@ -13,7 +13,7 @@ from tests.integration.django.harness import Project, run_outbox_cases, wait_unt
 from tests.support.postgres import Postgres
 from tests.support.servers import RealServer, valkey_server
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sample(one_in=1)]  # A fault here loses committed jobs.
 
 MIGRATE = """
 from django.core.management import call_command

@@ -213,6 +213,7 @@ def test_row_goes_to_the_schema_that_workers_read(shop: Shop) -> None:
 
 @pytest.mark.slow
 @sqlite_only
+@pytest.mark.sample(one_in=1)
 def test_large_commit_does_not_look_like_an_outage(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

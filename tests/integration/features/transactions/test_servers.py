@@ -227,6 +227,7 @@ def test_status_counts_the_rows_that_nobody_relays(shop: Shop, laptop: Shop, rel
 
 @pytest.mark.slow
 @sqlite_only
+@pytest.mark.sample(one_in=1)
 def test_doctor_reports_the_rows_that_nobody_relays(
     shop: Shop, laptop: Shop, server: RealServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
