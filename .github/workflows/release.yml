@@ -59,7 +59,7 @@ jobs:
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
         with:
           python-version: "3.14"
-      - run: make dist PYTHON=python3.13 MODULE=${{ matrix.module }}
+      - run: make dist PYTHON=python3.14 MODULE=${{ matrix.module }}
       - name: Check that the sources are still those of the commit
         run: git diff --exit-code HEAD
       - id: upload
