@@ -57,11 +57,16 @@ async def test_fork_of_a_task_exits_with_its_own_status(shop: Project, flags: tu
         if not (pid := os.fork()):
             return eval(expression)
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+    @app.task(name="fork_on_loop")
+    async def fork_on_loop(expression: str):
+        return fork(expression)
     """
     shop.write(code, tail="")
     async with shop.start(None, *flags) as worker:
         endings = ["sys.exit(3)", "sys.exit()", "sys.exit('no luck')", "1 / 0", "None", "sys.exit(-1)"]
-        assert [await shop.run(ending, task="fork") for ending in endings] == [3, 0, 1, 1, 0, 255]
+        for task in ("fork", "fork_on_loop"):
+            assert [await shop.run(ending, task=task) for ending in endings] == [3, 0, 1, 1, 0, 255]
         await worker.wait_for_log("ZeroDivisionError")
 
 

@@ -30,26 +30,27 @@ _FORKED_BY: Final[list[object]] = []  # The job that has forked this process, if
 def call_until_exit(function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
     """Call a task, and treat `sys.exit(0)` as a return, so that dependencies and middleware see a success."""
     try:
-        return function(*args, **kwargs)
+        result = function(*args, **kwargs)
     except BaseException as error:
-        if _FORKED_BY:
-            _exit_if_fork(error)
-        if not (issubclass(type(error), SystemExit) and is_success(cast("SystemExit", error))):
+        if not _is_done(error):
             raise
-        _accept_exit(error)
-    finally:
-        if _FORKED_BY:
-            _exit_if_fork(SystemExit())
+        return None
+    if _FORKED_BY:
+        _exit_if_fork(SystemExit())
+    return result
 
 
 async def await_until_exit(function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
     """Asynchronous version of `call_until_exit`."""
     try:
-        return await function(*args, **kwargs)
-    except SystemExit as error:
-        if not is_success(error):
+        result = await function(*args, **kwargs)
+    except BaseException as error:
+        if type(error) is GeneratorExit or not _is_done(error):  # A fork may collect the coroutine of another job.
             raise
-        _accept_exit(error)
+        return None
+    if _FORKED_BY:
+        _exit_if_fork(SystemExit())
+    return result
 
 
 def _record_fork() -> None:
@@ -72,13 +73,19 @@ def _exit_if_fork(error: BaseException) -> None:
     os._exit((code or 0) & 0xFF if isinstance(code, int | None) else 1)
 
 
-def _accept_exit(error: BaseException) -> None:
+def _is_done(error: BaseException) -> bool:
+    """Return whether an exception from a task counts as a return."""
+    if _FORKED_BY:
+        _exit_if_fork(error)
+    if not (issubclass(type(error), SystemExit) and is_success(cast("SystemExit", error))):
+        return False
     if (job := CURRENT_JOB.get()) is not None and any(each.is_resumable() for each in job.attachments):
         raise Fail(
             "The task has exited with status 0 outside a step, which would skip its remaining steps and items. Call the"
             " code that exits with `ctx.step`, or pass `standalone_mode=False` to a Click command."
         ) from error
     LOG.info("The task has exited with status 0, so the rest of its code does not run")
+    return True
 
 
 def is_success(error: SystemExit) -> bool:
