@@ -299,8 +299,8 @@ class ActiveJob(AttemptState):
     """Set from when the job joins a batch until it has finished. The batch takes a slot and runs in its place."""
 
     # Where the job's code is running.
-    uses_task_process: bool = False
-    """Whether the worker has chosen a task process for this attempt. Set once the payload has been decoded."""
+    on_clean_up: "Callable[[ActiveJob], None] | None" = None
+    """Gives back what the job was granted for its start, once its handler has exited or will never be called."""
     asyncio_task: asyncio.Task[None] | None = None
     thread_id: int = 0
     """The thread that is running a sync handler, or the event loop's thread while it decodes the payload, or 0."""

@@ -14,8 +14,8 @@ Where the application's other code runs:
   is the event loop, even if the hook is sync.
 - A `def` task encodes its result, and calls `retry_strategy`, in its own thread or task process. Async and batch tasks
   use a callback thread for that, which is neither timed nor interrupted.
-- Outcome hooks run in the job's task process if its task names no executor, and otherwise in a hook thread, or on an
-  event loop if they are `async def`. The enqueue hooks of a schedule's job run in a hook thread.
+- Outcome hooks run in the job's task process if it has one, and otherwise in a hook thread, or on an event loop if
+  they are `async def`. The enqueue hooks of a schedule's job run in a hook thread.
 - The outbox's connection and its `on_discard` calls use the relay's thread. Log handlers and the redaction of logged
   failures use a log thread. The credentials callback gets a new thread for each call.
 - Lanes, unique keys and encryption keys are values, so a worker calls no function for them.

@@ -55,6 +55,7 @@ from echomq.engine.worker.execution.callbacks import error_has_callbacks
 from echomq.engine.worker.execution.features import AttemptFeatures, ProcessEvents, WorkerResources
 from echomq.engine.worker.execution.hooks import CallbackRunner, EncodedResult, OutcomeHooks
 from echomq.engine.worker.execution.invoke import Invoker, MiddlewareChain
+from echomq.engine.worker.execution.placement import Placement
 from echomq.engine.worker.execution.prepare import JobPreparer
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.timeouts import TimeoutTracker
@@ -118,12 +119,13 @@ class Executor:
     Attributes:
         running: The jobs and batches that occupy a slot, as an ordered set.
         stuck: The running jobs whose handler did not stop in time.
-        awaiting_process: The running jobs that are waiting for a task process, or for their turn in the worker process.
+        awaiting_process: The running jobs whose start `placement` has yet to grant.
         preparing: The running jobs whose task may not be known yet.
         jobs_since_wait: How many jobs have been prepared since the last one that may have had to wait for a process.
         on_prepared: If set, it is called whenever a job has left `preparing`.
         features: The entry points of the features that a running job can use.
         preparer: Decodes the jobs.
+        placement: Gives each sync job a task process or a thread.
         actions: Chooses the action for each outcome.
         callbacks: Runs decoding and the choice of an action in a thread, if they involve the application's code.
         hooks: The hooks for outcomes, which are dispatched after a job has been acknowledged.
@@ -144,10 +146,11 @@ class Executor:
         self.awaiting_process: set[ActiveJob] = set()
         self.actions = ActionChooser(resources.options, resources.rng)
         self.callbacks = CallbackRunner(resources.middleware, resources.callback_threads or resources.threads)
-        self.preparer = JobPreparer(resources, queue, features, self.actions, self.callbacks)
+        events = ProcessEvents(self.awaiting_process.discard, self._confirm_start, self._on_process_done)
+        self.placement = Placement(resources, queue.keys.queue, features.processes, events)
+        self.preparer = JobPreparer(resources, queue, features, self.actions, self.callbacks, self.placement)
         self.features = features
         self._backend = features.backend
-        self._processes = features.processes
         self.hooks = OutcomeHooks(
             resources.middleware,
             self._backend,
@@ -172,8 +175,6 @@ class Executor:
         self._awaiting_strategy: set[ActiveJob] = set()
         self.jobs_since_wait = 0
         self.on_prepared: Callable[[], None] | None = None
-        self._turns = resources.turns
-        self._process_events = ProcessEvents(self.awaiting_process.discard, self._confirm_start, self._on_process_done)
         self._new_jobs: list[ActiveJob] = []
         self._time_slice_end: float | None = None
         self._late_report_timer: asyncio.TimerHandle | None = None
@@ -228,6 +229,7 @@ class Executor:
 
     def fail(self, job: ActiveJob, error: BaseException) -> None:
         """End a job whose preparation or handler has raised. Does nothing if it has already finished."""
+        self.awaiting_process.discard(job)
         if job.phase is not Phase.FINISHED:
             choose = partial(self.actions.for_exception, job, error)
             self._choose(job, choose, self._exit_or_hold, in_thread=failure_has_callbacks(job, error))
@@ -242,8 +244,8 @@ class Executor:
         """Let the jobs' steps know of the shutdown. If the shutdown was requested, also set `Context.stopping`."""
         self._queue.is_stopping = True
         self._queue.is_asked_to_stop |= is_requested
-        if self._processes is not None:
-            self._processes.pool.announce_shutdown(is_requested=is_requested)
+        if self.placement.pool is not None:
+            self.placement.pool.announce_shutdown(is_requested=is_requested)
         for job in list(self.awaiting_process) if is_requested else ():
             self.stop(job, Event.RELEASE, "the job was released")
 
@@ -458,12 +460,9 @@ class Executor:
             )
 
     async def _prepare_batch(self, batch: ActiveBatch) -> Invoker:
-        """Choose where a batch runs. Drop the jobs that have expired, and create the items of the others."""
+        """Drop the jobs of a batch that have expired, and create the items of the others."""
         assert batch.request is not None
         invoker = self._resources.resolver.batch_invokers[batch.task_name]
-        in_process = self.preparer.uses_task_process(batch.request.definition)
-        for each in (batch, *batch.jobs):
-            each.uses_task_process = in_process
         if self._failed_batches:
             await self._wait_for_locals(batch)
         if any(map(self.preparer.must_report_start, batch.jobs)):
@@ -530,22 +529,10 @@ class Executor:
     # The steps of a prepared sync job. Each step calls the next, possibly after a wait.
 
     def _acquire(self, job: ActiveJob, invoker: Invoker) -> None:
-        """Get the job a task process, or else its turn in the worker process."""
-        if job.uses_task_process:
-            assert self._processes is not None
-            job.process = self._processes.create(job, invoker, self._process_events)
-            self.awaiting_process.add(job)
-            job.process.acquire()
-        elif (turns := self._turns) is None or turns.try_enter(job):
-            self._end_preparation(job, may_wait=turns is not None and turns.running.get(job) == 0)
-            self._confirm_start(job, invoker)
-            return
-        else:
-            self.awaiting_process.add(job)
-            turns.wait(job).add_done_callback(
-                lambda _: self._confirm_start(job, invoker) if job in self.running else None
-            )
-        self._end_preparation(job, may_wait=True)  # Not sooner, or the fetchers would count the job nowhere.
+        """Wait for a task process or a thread."""
+        self.awaiting_process.add(job)
+        may_wait = self.placement.acquire(job, invoker)
+        self._end_preparation(job, may_wait=may_wait)  # Not sooner, or the fetchers would count the job nowhere.
         if job in self.awaiting_process:
             self._owner.limit_wait()
 
@@ -647,7 +634,6 @@ class Executor:
         if job.stop_reason is not None:
             self._may_be_idle.set()
         if isinstance(result, BaseException):
-            self.awaiting_process.discard(job)
             self.fail(job, result)
         else:
             job.result = EncodedResult(result)
@@ -927,8 +913,8 @@ class Executor:
             # If this attempt had lost its lease, the job's next attempt in this worker may be waiting for it to exit.
             if job.has_started and (exited := self._queue.lost_handlers.pop(job.job_id, None)) is not None:
                 exited.set()
-        if self._turns is not None and not job.uses_task_process:
-            self._turns.leave(job)
+        if job.on_clean_up is not None:
+            job.on_clean_up(job)
         if job in self.preparing:
             self._end_preparation(job)
         if job.token > 1:

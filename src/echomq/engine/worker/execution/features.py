@@ -16,7 +16,6 @@ from msgspec import Struct, field
 from echomq._utils.clock import RandomSource
 from echomq.engine.session.server_clock import ServerClock
 from echomq.engine.tasks.context import ContextBackend
-from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.lifespans import LifespanResources
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.execution.invoke import Invoker, Resolver
@@ -45,7 +44,7 @@ class TaskProcesses(Protocol):
 
     has_short_jobs: bool
     can_run_exclusive: bool
-    """Whether any task process can run the jobs of tasks that name no executor. The listeners hear of a change."""
+    """Whether any task process can run the tasks that can fall back to a thread. The listeners hear of a change."""
     missing_tasks: set[str]
     """The names of such tasks that only the worker process has."""
 
@@ -62,25 +61,12 @@ class TaskProcesses(Protocol):
         """Tell the task processes of the shutdown. If the shutdown was requested, set their `Context.stopping`."""
 
 
-def needs_task_process(task: TaskDefinition, pool: TaskProcesses | None = None, *, is_pooled: bool) -> bool:
-    """Return whether the jobs of a task run in task processes, and not in the worker process.
-
-    Args:
-        task: The task.
-        pool: The pool, once it has started. A task that names no executor needs no process if the pool cannot run it.
-        is_pooled: Whether the jobs are in one of the `WorkerResources.pooled_queues`.
-    """
-    if task.requires_process or not task.is_exclusive:
-        return task.requires_process
-    return is_pooled and (pool is None or (pool.can_run_exclusive and task.name not in pool.missing_tasks))
-
-
 class ProcessEvents(Struct, frozen=True):
-    """The executor's callbacks for a `JobProcess`.
+    """The executor's callbacks for `Placement` and for a `JobProcess`.
 
     Attributes:
         on_loading: The job waits for a process to start or to import its task, and not for other jobs.
-        on_ready: The job has its process.
+        on_ready: The job has its process, or may start in a thread.
         on_done: The attempt has ended with this encoded result or this exception, possibly before it started.
     """
 

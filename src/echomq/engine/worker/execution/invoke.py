@@ -43,7 +43,6 @@ RawHandler = Callable[[Context], Awaitable[bytes | None]] | Callable[[Context], 
 class Invoker(Protocol):
     """Calls one handler."""
 
-    kind: TaskKind
     is_async: bool
     result_ttl_ms: int | None
 
@@ -105,7 +104,7 @@ class TaskInvoker:
     """Calls a task function with its decoded arguments and dependencies."""
 
     def __init__(self, definition: TaskDefinition, injector: Injector) -> None:
-        self.kind = definition.kind
+        self._kind = definition.kind
         self.is_async = definition.kind in (TaskKind.COROUTINE, TaskKind.GENERATOR)
         self.result_ttl_ms = definition.result_ttl_ms
         self._definition = definition
@@ -160,19 +159,19 @@ class TaskInvoker:
             return self.result_ttl_ms is not None
         # The task stores no results, but this job is a workflow node. The workflow keeps its result, if it can have
         # one.
-        return not (self.kind is TaskKind.GENERATOR or self._definition.schema.results.returns_none)
+        return not (self._kind is TaskKind.GENERATOR or self._definition.schema.results.returns_none)
 
     def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
         assert job.request is not None
         args, kwargs = job.request.to_call_args(injected)
-        if self.kind is TaskKind.GENERATOR:
+        if self._kind is TaskKind.GENERATOR:
             return self._function(*args, **kwargs)
         return self._call_until_exit(self._function, args, kwargs)
 
     async def _call_async_with_providers(self, job: ActiveJob, context: Context, backend: ContextBackend) -> object:
         async with AsyncExitStack() as stack:
             result = self._call(job, await self._injector.aresolve(context, stack))
-            if self.kind is TaskKind.COROUTINE:
+            if self._kind is TaskKind.COROUTINE:
                 return await result
             await await_until_exit(_stream_progress, (job, result, backend), {})
         return None
@@ -232,7 +231,6 @@ class RawInvoker:
 
     def __init__(self, handler: RawHandler, result_ttl_ms: int | None) -> None:
         self.is_async = is_async_callable(handler)
-        self.kind = TaskKind.COROUTINE if self.is_async else TaskKind.SYNC
         self.result_ttl_ms = result_ttl_ms
         self.decode: Callable[..., TaskRequest | None] = lambda *_: None
         self.callbacks: Mapping[str, TaskCallbacks] = {}

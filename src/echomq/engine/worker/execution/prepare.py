@@ -49,9 +49,10 @@ from echomq.engine.worker.attempt.outcome import (
 )
 from echomq.engine.worker.coalescing import CoalescedRequest
 from echomq.engine.worker.execution.actions import ActionChooser
-from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources, needs_task_process
+from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
 from echomq.engine.worker.execution.hooks import CallbackRunner
 from echomq.engine.worker.execution.invoke import Invoker
+from echomq.engine.worker.execution.placement import Placement
 from echomq.engine.worker.job import ActiveJob, EarlierAttempts, Tick
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.queue_resources import QueueResources
@@ -116,6 +117,7 @@ class JobPreparer:
         features: AttemptFeatures,
         actions: ActionChooser,
         callbacks: CallbackRunner,
+        placement: Placement,
     ) -> None:
         self._actions = actions
         self._callbacks = callbacks
@@ -123,8 +125,7 @@ class JobPreparer:
         self._resolver = resources.resolver
         self._queue = queue
         self._features = features
-        self._pool = None if features.processes is None else features.processes.pool
-        self._is_pooled = queue.keys.queue in resources.pooled_queues
+        self._placement = placement
         self._fetch = queue.fetch
         self._keyring = queue.keyring
         self._server_clock = resources.server_clock
@@ -150,8 +151,6 @@ class JobPreparer:
         invoker = self._decode_on_loop(job, None, opened, may_decode_late=may_decode_late)
         if job.request is None:
             return invoker
-        if (task := job.request.definition).is_exclusive:  # Saves a call for other jobs.
-            job.uses_task_process = self.uses_task_process(task)
         envelope = job.request.envelope
         # The first two cases need a request (see `_load_tick`). Decoding may also have added an attachment for a limit.
         if envelope.scheduled or envelope.expires_in_ms is not None or (job.attachments and _delays_start(job)):
@@ -204,7 +203,6 @@ class JobPreparer:
             job.admit = admit
         else:
             await admit(job)
-        job.uses_task_process = job.request is not None and self.uses_task_process(job.request.definition)
         if info is not None and is_suspect:
             await self._isolate(job, info)
         return invoker
@@ -217,10 +215,6 @@ class JobPreparer:
         # The worker's `max_jobs` has not counted this job yet, because an attachment could have refused it.
         if job.take_from_limit is not None and not job.take_from_limit(1):
             raise EndAttempt(ReleaseAction())
-
-    def uses_task_process(self, task: TaskDefinition) -> bool:
-        """Return whether a job of `task` that starts now runs in a task process, and not in the worker process."""
-        return self._pool is not None and needs_task_process(task, self._pool, is_pooled=self._is_pooled)
 
     def _set_deadline(self, job: ActiveJob, remaining_ms: int, info: AttemptInfo | None) -> None:
         """Set the time by which the job must start, and raise `EndAttempt` if that time has passed.
@@ -370,7 +364,7 @@ class JobPreparer:
         limits = envelope.max_attempts, task.policy.max_attempts, self._options.max_attempts, self._options.max_crashes
         if may_expire or envelope.scheduled or 1 in limits:
             return False
-        if self.uses_task_process(task):
+        if self._placement.uses_task_process(task):
             return envelope.v <= task.version
         # In this process, callbacks need a thread of their own. Compression would hide the tags that reveal them.
         is_readable = envelope.v == task.version and envelope.compression is None

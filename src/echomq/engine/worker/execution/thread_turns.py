@@ -70,8 +70,9 @@ class ThreadTurns:
         self._listeners.append(callback)
 
     def try_enter(self, job: ActiveJob) -> bool:
-        """Give a prepared job its turn, unless it would have to wait."""
+        """Give a prepared job its turn, unless it would have to wait. Either way, the job's end calls `leave`."""
         assert job.request is not None
+        job.on_clean_up = self.leave
         if not (job.request.definition.is_exclusive or self._unsafe_count or self._line) and self._owed is None:
             self.running[job] = self._queue_groups.get(job.queue, 0) | _THREAD_SAFE
             return True

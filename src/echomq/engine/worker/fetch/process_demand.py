@@ -17,6 +17,7 @@ from echomq.engine.worker.execution.executor import Executor
 from echomq.engine.worker.execution.features import TaskProcesses
 from echomq.engine.worker.execution.thread_turns import ThreadTurns
 from echomq.engine.worker.fetch.slots import Capacity, JobLimit, QueueSlots
+from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.queue_resources import QueueResources
 
 _JOBS_PER_EXTRA_CLAIM: Final = 10
@@ -68,7 +69,6 @@ class ProcessDemand:
         queue: The queue's state.
         slots: The queue's share of the worker's slots.
         tasks: The tasks that are expected in the queue.
-        turns: The turns in the worker process, if any task needs them.
         job_limit: The worker's `max_jobs` limit, if any.
         capacity: Notified when `limit` may have increased.
         notifier: Shared by the worker's queues.
@@ -85,7 +85,6 @@ class ProcessDemand:
         slots: QueueSlots,
         tasks: Collection[TaskDefinition],
         *,
-        turns: ThreadTurns | None,
         job_limit: JobLimit | None,
         capacity: Capacity,
         notifier: DemandNotifier,
@@ -98,8 +97,7 @@ class ProcessDemand:
         self._queue = queue
         self._slots = slots
         self._tasks = {task.name: task for task in tasks}
-        self._pool = None if executor.features.processes is None else executor.features.processes.pool
-        self._turns = turns
+        self._pool, self._turns = executor.placement.pool, executor.placement.turns
         self._job_limit = job_limit
         self._capacity = capacity
         self._is_watching = False
@@ -115,10 +113,13 @@ class ProcessDemand:
         self._tasks[task.name] = task
         self.classify()
 
-    def record_release(self, task: TaskDefinition) -> None:
-        """Record that a job has given up waiting for a process."""
-        self.last_release = SYSTEM_CLOCK.monotonic(), task
-        self.expect(task)
+    def record_release(self, job: ActiveJob) -> None:
+        """Record that a job has given up waiting for a process or a turn."""
+        assert job.request is not None
+        self.last_release = SYSTEM_CLOCK.monotonic(), job.request.definition
+        self.expect(job.request.definition)
+        if self._turns is not None:
+            self._turns.give_up(job)
 
     def limit(self, wanted: int) -> int:
         """Return how many of the `wanted` jobs may be claimed. If that is fewer, `notify` reports an increase."""
@@ -142,8 +143,6 @@ class ProcessDemand:
 
     def notify(self) -> None:
         """React to a change that only concerns this queue."""
-        if self._pool is not None and self._pool.can_run_exclusive is not self._can_run_exclusive:
-            self.classify()
         if self in self.notifier.short:
             del self.notifier.short[self]
             self.resume(should_offer=True)
@@ -175,8 +174,7 @@ class ProcessDemand:
     def classify(self) -> None:
         """Work out where the expected jobs run. That changes when the pool loses or regains its processes."""
         pool, turns, tasks = self._pool, self._turns, self._tasks.values()
-        self._can_run_exclusive = pool is not None and pool.can_run_exclusive
-        local = [task for task in tasks if not self._executor.preparer.uses_task_process(task)]
+        local = [task for task in tasks if not self._executor.placement.uses_task_process(task)]
         in_threads = [task for task in local if task.kind is TaskKind.SYNC]
         self._uses_pool = len(local) < len(tasks)
         self._groups = {turns.groups_of(task, self._queue.keys.queue) for task in in_threads} if turns else set()

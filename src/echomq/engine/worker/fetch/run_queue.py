@@ -105,7 +105,6 @@ class RunQueue:
         self._context_vars = copy_context()
         self._check_timer: asyncio.TimerHandle | None = None
         self._is_wake_scheduled = False
-        self._turns = resources.turns
         self._only_batches = {task.batch is not None for task in tasks} == {True}
         self._is_paused = False
         self._cached_order: StartOrder | None = None
@@ -125,14 +124,7 @@ class RunQueue:
         self.batcher = Batcher(resources, self.executor, self._start_or_wait, capacity=self.capacity, cap=slots.cap)
         self._isolation.add_listener(self.wake_fetcher)
         self.demand = ProcessDemand(
-            self.executor,
-            queue,
-            slots,
-            tasks,
-            turns=self._turns,
-            job_limit=job_limit,
-            capacity=self.capacity,
-            notifier=demands,
+            self.executor, queue, slots, tasks, job_limit=job_limit, capacity=self.capacity, notifier=demands
         )
 
     @property
@@ -258,20 +250,13 @@ class RunQueue:
             else:
                 LOG.debug("Queue %s: releasing %s that this worker cannot start now", overdue[0].queue, jobs)
             for job in self.executor.awaiting_process.intersection(overdue):
-                self._give_up(job)
+                self.demand.record_release(job)
+                if self._job_limit is not None:
+                    self._job_limit.refund(len(job.members))
             self.release(job for job in overdue if job in self.waiting or job in self.executor.awaiting_process)
         self._check_timer = None
         if self.waiting or self.executor.awaiting_process:
             self._schedule_check(checks)
-
-    def _give_up(self, job: ActiveJob) -> None:
-        """Record that a job has given up waiting for a process."""
-        assert job.request is not None
-        self.demand.record_release(job.request.definition)
-        if self._turns is not None:
-            self._turns.give_up(job)
-        if self._job_limit is not None:
-            self._job_limit.refund(len(job.members))
 
     # The `JobOwner` methods, which the executor calls
 

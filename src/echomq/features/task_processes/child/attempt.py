@@ -224,7 +224,6 @@ def _decode_job(request: RunRequest, channel: WorkerChannel, resolver: TaskResol
         earlier=request.earlier,
         max_attempts=request.max_attempts,
         checkpoint_data=request.checkpoint,
-        uses_task_process=True,
         read_stop=channel.read_stop,
         thread_id=threading.get_ident(),
         started_at=SYSTEM_CLOCK.monotonic(),
