@@ -263,7 +263,7 @@ class _MemoryBackend(StepBackend):
         self._clock_offset_ms = now_ms - SYSTEM_CLOCK.monotonic_ms()
         self._on_output = on_output
 
-    def _always_loads_journal(self, job: ActiveJob) -> bool:
+    def _always_loads_journal(self) -> bool:
         return True
 
     def steps(self, job: ActiveJob) -> SyncStepRunner:

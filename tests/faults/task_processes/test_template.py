@@ -146,7 +146,7 @@ async def test_template_that_dies_or_hangs_costs_no_job(project: Project, signum
         template.send_signal(signum)
         results = await asyncio.gather(*(project.run() for _ in range(3)))
         assert len({each["pid"] for each in results} - set(children_of(worker.pid))) == 3
-        await worker.wait_for_log("The template of the task processes")
+        await worker.wait_for_log("task processes take longer to start")
         assert not template.is_running()
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0

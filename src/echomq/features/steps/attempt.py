@@ -233,12 +233,12 @@ class StepBackend(ABC):
                 state.replay = Replay(
                     job, backend.with_handles(types), policy, backend.middleware.transactions, change_output
                 )
-                if job.token == 1 and not self._always_loads_journal(job):
+                if job.token == 1 and not self._always_loads_journal():
                     state.replay.journal = Journal()  # A first attempt has no stored steps.
                 self._on_new_replay(state.replay)
             return state.replay
 
-    def _always_loads_journal(self, job: ActiveJob) -> bool:
+    def _always_loads_journal(self) -> bool:
         """Return whether even a first attempt asks for the journal."""
         return False
 

@@ -36,7 +36,7 @@ import threading
 import traceback
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from typing import IO, Final, NamedTuple, NoReturn, Protocol
+from typing import IO, Final, NamedTuple, NoReturn
 
 import psutil
 
@@ -58,6 +58,7 @@ WORKER, TASK_PROCESS = b"w", b"t"
 REPLY_TIMEOUT_S: Final = 5.0
 """How long a server may take for work that does not depend on the application, before it counts as hung."""
 
+_LOG: Final = logging.getLogger("echomq.worker")  # The supervisor imports this module, but not the worker's log.
 _REQUEST: Final = struct.Struct("cH")  # The kind of process, and the index of the worker process that asks for it.
 _STATUS: Final = struct.Struct("ii")  # The pid and the return code.
 _REASON_BYTES: Final = 1000
@@ -161,10 +162,17 @@ class ForkClient:
         """
         return await self._fork(TASK_PROCESS, [flags_fd], _FORK_TIMEOUT_S)
 
-    async def wait_exited(self) -> None:
-        """Wait until the server has died. It never writes to this socket, so the read only ends when it is gone."""
-        with contextlib.suppress(ConnectionError):
+    async def watch(self, replace_worker: Callable[[str], None]) -> None:
+        """Wait until the server dies. Its forks go on, but only a new worker process can fork the application again."""
+        with contextlib.suppress(ConnectionError):  # The server never writes here, so the read ends when it is gone.
             await asyncio.get_running_loop().sock_recv(self.socket, 1)
+        self._give_up("has died")
+        if self.has_application:
+            replace_worker("the fork server has died")
+
+    def _give_up(self, problem: str) -> None:
+        effect = "this worker process is replaced" if self.has_application else "task processes take longer to start"
+        _LOG.warning("The fork server %s, so %s", problem, effect)
 
     def close(self) -> None:
         """Let the server exit, once no other client needs it."""
@@ -197,23 +205,20 @@ class ForkClient:
         return None
 
 
-class EntryPoints(Protocol):
-    """What the forks run, given the ends of their channels. Each method returns the exit code."""
+class ForkRequest(NamedTuple):
+    """The kind of process that a client has asked for, and the file descriptors for that process."""
 
-    def run_worker(self, socket_fd: int, liveness_fd: int) -> int:
-        """Be a worker process."""
-
-    def run_task_process(self, socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
-        """Be a task process."""
+    kind: bytes
+    fds: list[int]
 
 
-def start_fork_server(requests_fd: int, close_fds: Sequence[int], entry_points: EntryPoints) -> int:
+def start_fork_server(requests_fd: int, close_fds: Sequence[int], run: Callable[[ForkRequest], int]) -> int:
     """Fork the server, and return its pid. Call this before starting any thread or event loop.
 
     Args:
         requests_fd: The server's end of the socket pair, which this process gives up.
         close_fds: File descriptors that must stay private to this process.
-        entry_points: What its forks run.
+        run: What its forks run. Returns the exit code.
 
     Raises:
         OSError: The system is out of resources.
@@ -223,9 +228,7 @@ def start_fork_server(requests_fd: int, close_fds: Sequence[int], entry_points: 
     with socket.socket(fileno=requests_fd) as requests, block_signals():  # The server never unblocks them.
         if not (pid := os.fork()):
             with exit_on_error():
-                fork = serve_forks(requests, close_fds)
-                run = entry_points.run_worker if fork.kind == WORKER else entry_points.run_task_process
-                exit_fork(run(*fork.fds), files)
+                exit_fork(run(serve_forks(requests, close_fds)), files)
     forget_finalizers()
     return pid
 
@@ -240,13 +243,6 @@ def exit_fork(code: int, files: OpenFiles) -> NoReturn:
     atexit._run_exitfuncs()  # noqa: SLF001 - as in multiprocessing
     files.flush_at_exit()
     os._exit(code)
-
-
-class ForkRequest(NamedTuple):
-    """The kind of process that a client has asked for, and the file descriptors for that process."""
-
-    kind: bytes
-    fds: list[int]
 
 
 def serve_forks(requests: socket.socket, close_fds: Sequence[int], guard: Guard | None = None) -> ForkRequest:

@@ -9,7 +9,6 @@ generator does not show whether its seed was chosen. A socket or a thread does n
 
 import _socket
 import _thread
-import gc
 import os
 import random  # noqa: TID251 - the application's generators
 import socket
@@ -19,18 +18,15 @@ import uuid
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
-from types import BuiltinFunctionType, CodeType, FrameType, ModuleType
+from types import BuiltinFunctionType, CodeType, FrameType
 from typing import Any, Final, NamedTuple
 
 from echomq._stopping.safe_points import is_application
-from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.features.task_processes.generators import GLOBAL_GENERATOR, Generators
 
 _TOOL_IDS: Final = (5, 4, 3)  # The others belong to debuggers, coverage tools and profilers.
-_TIME_UNITS: Final = (1, 10**3, 10**6, 10**9)
 _SEED: Final = random.Random.seed.__code__
-_GLOBAL_GENERATOR: Final = random._inst  # noqa: SLF001 - the functions of `random` are its methods
 _ENTROPY_SOURCES: Final = (
     *map(vars(os).get, ("getpid", "urandom", "getrandom")),
     vars(uuid).get("_generate_time_safe"),
@@ -56,21 +52,17 @@ class ImportWatch:
 
     Attributes:
         is_complete: False if other tools have taken every id of `sys.monitoring`.
+        generators: What the import has done to random number generators.
         packages: The packages that are the application's own code even if they are installed like a library.
     """
 
     def __init__(self) -> None:
         self.is_complete = False
+        self.generators = Generators()
         self.packages: Collection[str] = ()
         self._entropy_calls: dict[_Stack, None] = {}
         self._directories: dict[str, _Stack] = {}
         self._creators: weakref.WeakKeyDictionary[Any, _Stack] = weakref.WeakKeyDictionary()  # Of sockets and threads.
-        self._unseeded: weakref.WeakSet[random.Random] = weakref.WeakSet([_GLOBAL_GENERATOR])
-        self._drawn_seeds: set[object] = (
-            set()
-        )  # NumPy's generators remember their seeds, but not where those came from.
-        self._has_restored_numpy = self._has_seeded_torch = False
-        self._restores: list[Callable[[], None]] = []
         self._handlers: dict[int, Callable[[FrameType, Any], None]] = {
             **dict.fromkeys(map(id, filter(None, _ENTROPY_SOURCES)), self._record_entropy),
             id(os.mkdir): self._record_directory,
@@ -88,7 +80,8 @@ class ImportWatch:
         monitoring.use_tool_id(tool, "echomq")
         monitoring.register_callback(tool, monitoring.events.CALL, self._on_call)
         monitoring.set_events(tool, monitoring.events.CALL)
-        monitoring.register_callback(tool, monitoring.events.PY_RETURN, lambda *args: self._drawn_seeds.add(args[-1]))
+        drawn_seeds = self.generators.drawn_seeds
+        monitoring.register_callback(tool, monitoring.events.PY_RETURN, lambda *args: drawn_seeds.add(args[-1]))
         monitoring.set_local_events(tool, random.SystemRandom.getrandbits.__code__, monitoring.events.PY_RETURN)
         try:
             yield
@@ -119,48 +112,17 @@ class ImportWatch:
         threads = (each for each in self._creators if isinstance(each, threading.Thread))
         return self._locate_first(each for each in threads if each.native_id == native_id)
 
-    def save_generators(self) -> None:
-        """Decide what a fork does to each generator, after it has reseeded the global ones of `random` and NumPy."""
-        if _GLOBAL_GENERATOR not in self._unseeded:
-            self._restores.append(partial(_GLOBAL_GENERATOR.setstate, _GLOBAL_GENERATOR.getstate()))
-        if (numpy := sys.modules.get("numpy.random")) is None:
-            return
-        base, shared = numpy.BitGenerator, numpy.get_bit_generator()
-        # `numpy.random.seed` discards the `seed_seq`, and starts the state with the seed.
-        if shared.seed_seq is None and not (
-            self._has_restored_numpy or _is_current_time(int(shared.state["state"]["key"][0]))
-        ):
-            self._restores.append(partial(numpy.set_state, numpy.get_state()))
-        for each in [each for each in gc.get_objects() if issubclass(type(each), base) and each is not shared]:
-            seed = getattr(each.seed_seq, "entropy", None)
-            if type(seed) is int and (seed in self._drawn_seeds or _is_current_time(seed)):
-                self._restores.append(partial(_reseed_numpy, each))
-
-    def restore_generators(self) -> None:
-        """Give a fork the random numbers that an import of its own would have given it."""
-        for generator in self._unseeded:
-            random.Random.seed(generator)
-        for restore in self._restores:
-            restore()
-        if "torch.random" in sys.modules and not self._has_seeded_torch:
-            sys.modules["torch"].default_generator.seed()
-        if (sqlite := sys.modules.get("sqlite3")) is not None:
-            with suppress(sqlite.Error):  # SQLite reseeds `random()` when a new process opens a file.
-                sqlite.connect(f"file:{os.devnull}?mode=ro", uri=True).close()
-
     def _on_call(self, code: CodeType, _offset: int, function: Any, first: object) -> object:
         if (handler := self._handlers.get(id(function))) is None:
             owner = function.__self__ if type(function) is BuiltinFunctionType else first
             if code is _SEED:
                 handler = self._record_seed
-            elif owner is _GLOBAL_GENERATOR:
-                handler, first = self._record_draw, function
-            elif owner is _find_global("numpy.random.mtrand", "_rand"):
-                handler, first = self._record_numpy_call, function
-            elif owner is _find_global("torch", "default_generator"):
-                handler, first = self._record_torch_call, function
-            else:
+            elif not self.generators.record_call(owner, function):
                 return sys.monitoring.DISABLE
+            elif owner is GLOBAL_GENERATOR:
+                handler, first = self._record_draw, function
+            else:
+                return None
         handler(sys._getframe(1), first)  # noqa: SLF001 - the caller
         return None
 
@@ -170,9 +132,8 @@ class ImportWatch:
 
     def _record_draw(self, frame: FrameType, function: object) -> None:
         """Only a direct call counts, because libraries use `random` for jitter and the like."""
-        if (name := getattr(function, "__name__", "")) == "setstate":  # It has undone a temporary seed.
-            self._unseeded.add(_GLOBAL_GENERATOR)
-        elif _GLOBAL_GENERATOR in self._unseeded and name not in ("seed", "getstate"):
+        is_draw = getattr(function, "__name__", "") not in ("seed", "getstate", "setstate")
+        if is_draw and GLOBAL_GENERATOR in self.generators.unseeded:
             self._entropy_calls[(_describe_frame(frame),)] = None
 
     def _record_directory(self, frame: FrameType, path: str) -> None:
@@ -184,16 +145,7 @@ class ImportWatch:
             self._creators[created] = _read_stack(frame)
 
     def _record_seed(self, frame: FrameType, _first: object) -> None:
-        seed, generator = frame.f_locals["a"], frame.f_locals["self"]
-        with suppress(TypeError):
-            (self._unseeded.add if seed is None or _is_current_time(seed) else self._unseeded.discard)(generator)
-
-    def _record_numpy_call(self, _frame: FrameType, function: object) -> None:
-        self._has_restored_numpy |= getattr(function, "__name__", "") == "set_state"
-
-    def _record_torch_call(self, _frame: FrameType, function: object) -> None:
-        if (name := getattr(function, "__name__", "")) in ("manual_seed", "seed", "set_state"):
-            self._has_seeded_torch = name == "manual_seed"
+        self.generators.record_seed(frame.f_locals["self"], frame.f_locals["a"])
 
     def _is_own(self, frame: _Frame) -> bool:
         package = frame.function.partition(".")[0]
@@ -204,21 +156,6 @@ class ImportWatch:
 
     def _locate_first(self, created: Iterable[object]) -> str:
         return next((self._locate(self._creators[each]) for each in created), "")
-
-
-def _reseed_numpy(generator: Any) -> None:
-    generator.state = type(generator)().state
-
-
-def _find_global(module: str, name: str) -> object:
-    """Return a variable of a module that may still be loading, or else an object that is nobody's argument."""
-    return vars(sys.modules[module]).get(name, _SEED) if type(sys.modules.get(module)) is ModuleType else _SEED
-
-
-def _is_current_time(seed: object) -> bool:
-    """A seed from the clock is meant to differ between processes."""
-    now = SYSTEM_CLOCK.time()
-    return isinstance(seed, int | float) and any(now * unit / 1.001 < seed < now * unit * 1.001 for unit in _TIME_UNITS)
 
 
 def _read_stack(frame: FrameType | None, *, within_module: bool = False) -> _Stack:

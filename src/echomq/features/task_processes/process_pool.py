@@ -144,7 +144,7 @@ class ProcessPool:
         idle: The processes that are ready and have no job. Jobs take the last one, which has the warmest caches.
         busy: The number of jobs that have a process.
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
-        can_run_exclusive: Whether any task process can run the jobs of tasks that name no executor.
+        can_run_exclusive: Whether any task process can run the tasks that can fall back to the worker process.
         missing_tasks: The names of such tasks that the application of a task process lacks.
     """
 
@@ -239,7 +239,7 @@ class ProcessPool:
     async def start(self, loads: Sequence[LoadRequest], *, expected_bytes: int | None = None) -> None:
         """Keep one process ready to run these tasks. Returns when it is, or when a shutdown begins.
 
-        If no process can run the tasks that name no executor, this clears `can_run_exclusive`.
+        If no process can run the tasks that can fall back, this clears `can_run_exclusive`.
 
         Args:
             loads: The tasks, which every later process imports too.
@@ -558,7 +558,7 @@ class ProcessPool:
         self._starting.discard(asyncio.current_task())
         if any(load.has_fallback for load in loads):
             if not self.can_run_exclusive:
-                LOG.info("A task process has started, so tasks that name no executor run in task processes again")
+                LOG.info("A task process has started, so `def` tasks run in task processes again")
             self.can_run_exclusive = True
             self._exclusive_pause = _StartPause(_MAX_OUTAGE_PAUSE_S)
         self._growth_pause = _StartPause(_MAX_OUTAGE_PAUSE_S)
@@ -603,7 +603,7 @@ class ProcessPool:
         pause.record_failure()
 
     def _stop_exclusive(self, failed: LoadRequest | None = None) -> None:
-        """Leave the tasks that name no executor to the worker process, until `maintain` gets a process for them."""
+        """Leave the tasks that can fall back to the worker process, until `maintain` gets a process for them."""
         if failed is not None and not any(load.has_fallback for load in self._loads):
             self._loads = [*self._loads, failed]
         self.can_run_exclusive = False

@@ -20,7 +20,7 @@ import socket
 import sys
 import time  # noqa: TID251 - only for `tzset`
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -31,8 +31,9 @@ from echomq.engine.worker.telemetry.log import LOG
 from echomq.features.task_processes import fork_server
 from echomq.features.task_processes.child import process_main
 from echomq.features.task_processes.fork_check import ForkCheck
-from echomq.features.task_processes.fork_server import ForkClient, ForkedChild, UnsafeForkError
+from echomq.features.task_processes.fork_server import ForkClient, ForkedChild, ForkRequest, UnsafeForkError
 from echomq.features.task_processes.ipc import PROCESS_MARKER
+from echomq.features.task_processes.machine import list_threads
 from echomq.features.task_processes.open_files import OpenFiles
 from echomq.features.task_processes.subprocesses import SETUP_HOOK_VARIABLE, Launch
 
@@ -97,14 +98,6 @@ class Template(ForkClient):
                     self.refuse(str(error))
             return None
 
-    async def watch(self, replace_worker: Callable[[], None]) -> None:
-        """Reap the template if it dies. Its forks go on, but only a new worker process can fork the application."""
-        if self.pid is not None:
-            await self.wait_exited()
-            self._give_up("has died")
-            if self.has_application:
-                replace_worker()
-
     def close(self) -> None:
         """End the template. Idempotent. Do not call this while `watch` runs."""
         self._kill()
@@ -120,8 +113,7 @@ class Template(ForkClient):
 
     def _give_up(self, problem: str) -> None:
         if self.pid is not None:
-            effect = "this worker process is replaced" if self.has_application else "new ones will take longer to start"
-            LOG.warning("The template of the task processes %s, so %s", problem, effect)
+            super()._give_up(problem)
             self._kill()
 
 
@@ -132,7 +124,7 @@ def start_template(close_fds: Sequence[int]) -> Template | None:
     have nothing to clean up. `close_fds` must stay private to this process.
     """
     # A monitoring agent, such as `ddtrace-run`, may have started threads, which a fork would lack.
-    if sys.platform != "linux" or _count_threads() != 1 or (inherited := _read_inherited()) is None:
+    if sys.platform != "linux" or (inherited := _read_inherited()) is None or list_threads(os.getpid()):
         return None
     gc.freeze()  # A garbage collection writes to every object that is not frozen, which would copy the shared memory.
     with skip_deferred_imports():
@@ -182,7 +174,7 @@ def fork_application(check: ForkCheck, bare: Template, app_target: str, close_fd
 
 def _fork_and_check(check: ForkCheck, app_target: str, close_fds: Sequence[int]) -> Template:
     """Fork the template. That is also the trial which shows what a fork does to the threads of the import."""
-    check.imports.save_generators()
+    check.imports.generators.save()
     files = OpenFiles()
     files.flush_before_fork()
     client, requests = socket.socketpair()
@@ -229,37 +221,30 @@ def _serve_application(
         fork_server.forget_finalizers()
         requests.send(b"\0")
         # A thread that has restarted here can open a connection at any time, so each fork checks what it has inherited.
-        socket_fd, liveness_fd, flags_fd = fork_server.serve_forks(requests, close_fds, check.find_open_file).fds
+        fork = fork_server.serve_forks(requests, close_fds, check.find_open_file)
         _set_name(PROCESS_MARKER)
-        check.imports.restore_generators()
-        run_forked_task_process(socket_fd, liveness_fd, flags_fd, app_target)
+        check.imports.generators.restore()
+        run_forked_task_process(fork, app_target)
         fork_server.exit_fork(0, files)
 
 
-def run_forked_task_process(socket_fd: int, liveness_fd: int, flags_fd: int, app_target: str) -> None:
+def run_forked_task_process(fork: ForkRequest, app_target: str) -> None:
     """Be a task process that has inherited the application."""
     # The hook would configure logging again, and so undo the application's setup.
     os.environ.pop(SETUP_HOOK_VARIABLE, None)
+    socket_fd, liveness_fd, flags_fd = fork.fds
     process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=app_target)
-
-
-def _read_status(prefixes: tuple[bytes, ...]) -> list[bytes]:
-    return [line for line in Path("/proc/self/status").read_bytes().splitlines() if line.startswith(prefixes)]
-
-
-def _count_threads() -> int | None:
-    """Count the threads of native code too."""
-    try:
-        return int(_read_status((b"Threads:",))[0].split()[1])
-    except OSError, IndexError:  # /proc is restricted.
-        return None
 
 
 def _read_inherited() -> object:
     """Return what a new interpreter would inherit and a fork cannot take over, or None if that cannot be read."""
     try:
         return (
-            _read_status(_INHERITED_STATUS),
+            [
+                line
+                for line in Path("/proc/self/status").read_bytes().splitlines()
+                if line.startswith(_INHERITED_STATUS)
+            ],
             Path("/proc/self/limits").read_bytes(),
             os.getpriority(os.PRIO_PROCESS, 0),
             [(stat.st_dev, stat.st_ino) for stat in (os.fstat(1), os.fstat(2), Path("/").stat())],

@@ -11,7 +11,7 @@ shared memory, the `JobTable`. To *drain* is to fetch no more jobs, finish the r
 job that may have crashed a process, and therefore runs alone. *Siblings* are the supervisor's other worker processes.
 
 With `--preload`, the first process forks a *fork server* after the import. Later worker processes and all task
-processes are forks of that server, and start in `_Preloaded` instead of `main`. Otherwise the task
+processes are forks of that server, and start in `_run_preloaded` instead of `main`. Otherwise the task
 processes are forks of a *template*, which this process forks before or after the import (`template.py`).
 """
 
@@ -63,7 +63,7 @@ from echomq.features.task_processes import machine
 from echomq.features.task_processes.code_files import CodeFiles
 from echomq.features.task_processes.debugging import dump_stack_on_crash, explain_breakpoints
 from echomq.features.task_processes.fork_check import ForkCheck
-from echomq.features.task_processes.fork_server import ForkClient, start_fork_server
+from echomq.features.task_processes.fork_server import TASK_PROCESS, ForkClient, ForkRequest, start_fork_server
 from echomq.features.task_processes.open_files import flush_all_files
 from echomq.features.task_processes.scaler import ScalingOptions
 from echomq.features.task_processes.subprocesses import (
@@ -283,30 +283,24 @@ def _run(start: _Start, imported: _Import | BaseException) -> int:
     return code
 
 
-class _Preloaded(NamedTuple):
-    """The imported application, as the forks inherit it. Implements `EntryPoints`."""
-
-    imported: _Import
-    target: str
-
-    def run_worker(self, socket_fd: int, liveness_fd: int) -> int:
-        if (forked := _receive_start(socket_fd, liveness_fd)) is None:
-            return WorkerExitCode.FAILED
-        unblock_signals()
-        join_command(forked.files.lock)
-        try:
-            return _run(forked, self.imported._replace(fork_server_pid=os.getppid()))
-        except Exception as error:  # Report it as the interpreter would, and let the exit hooks run.
-            sys.excepthook(type(error), error, error.__traceback__)
-            return WorkerExitCode.FAILED
-
-    def run_task_process(self, socket_fd: int, liveness_fd: int, flags_fd: int) -> int:
-        run_forked_task_process(socket_fd, liveness_fd, flags_fd, self.target)
+def _run_preloaded(imported: _Import, app_target: str, fork: ForkRequest) -> int:
+    """Be a fork of the server of `--preload`, and return the exit code."""
+    if fork.kind == TASK_PROCESS:
+        run_forked_task_process(fork, app_target)
         return WorkerExitCode.OK
+    if (start := _receive_start(*fork.fds)) is None:
+        return WorkerExitCode.FAILED
+    unblock_signals()
+    join_command(start.files.lock)
+    try:
+        return _run(start, imported._replace(fork_server_pid=os.getppid()))
+    except Exception as error:  # Report it as the interpreter would, and let the exit hooks run.
+        sys.excepthook(type(error), error, error.__traceback__)
+        return WorkerExitCode.FAILED
 
 
 def _start_fork_server(start: _Start, imported: _Import) -> int:
-    files, preloaded = start.files, _Preloaded(imported, start.assignment.config.app)
+    files, run = start.files, partial(_run_preloaded, imported, start.assignment.config.app)
     assert files.fork_client is not None
     assert files.fork_server is not None
     if (device := machine.find_gpu(os.getpid())) is not None:
@@ -315,7 +309,7 @@ def _start_fork_server(start: _Start, imported: _Import) -> int:
             " cannot use. Remove --preload, or move the code that uses the GPU into a lifespan."
         )
     ProcessHooks(state_of(imported.app).middleware).close_connections()
-    pid = start_fork_server(files.fork_server, [*start.private_fds, files.fork_client], preloaded)
+    pid = start_fork_server(files.fork_server, [*start.private_fds, files.fork_client], run)
     # Warn about threads, which a fork does not inherit. Count them after the fork, because libraries that are prepared
     # for a fork, such as OpenBLAS, stop their threads for it.
     count = threading.active_count() - 1
@@ -344,7 +338,7 @@ class _WorkerProcess:
         fork_server: ForkClient | None,
     ) -> None:
         self._app, self._fork_server_pid = imported.app, imported.fork_server_pid
-        self._fork_server = fork_server
+        self._fork_server = fork_server or imported.template
         # Only the process that did the import was given the server's end of the socket.
         self._is_fork = fork_server is not None and start.files.fork_server is None
         self._config = config = start.assignment.config
@@ -354,13 +348,12 @@ class _WorkerProcess:
         siblings = Siblings(SiblingTable(start.files.siblings), start.assignment.position)
         self._supervisor_pid = start.assignment.supervisor_pid
         self._queues = imported.queues
-        self._template = imported.template
         self._command = SupervisedCommand(start.files.lock, self._table)
         self._isolation = Isolation(self._command)
         supervision = Supervision(
             self._table,
             config.app,
-            fork_server or self._template,
+            self._fork_server,
             imported.seconds,
             on_started=self._report_ready,
             on_stuck=self._retire_when_replaced,
@@ -422,16 +415,8 @@ class _WorkerProcess:
         if self._config.burst:
             monitors.append(stop_when_idle(self._app, self._worker, self._reason))
         if self._fork_server is not None:
-            monitors.append(self._watch_fork_server(self._fork_server))
-        if self._template is not None:
-            monitors.append(self._template.watch(partial(self._retire, "the template has died")))
+            monitors.append(self._fork_server.watch(self._retire))
         return monitors
-
-    async def _watch_fork_server(self, server: ForkClient) -> None:
-        """Have this process replaced if the fork server dies. With threads running, it cannot fork a new server."""
-        await server.wait_exited()
-        LOG.error("The fork server has died; replacing this worker process")
-        self._retire("the fork server has died")
 
     async def _report_ready(self) -> None:
         if (limit := self._config.max_memory_bytes) is not None and (used := rss_bytes()) > limit:

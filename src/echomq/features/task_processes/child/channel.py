@@ -94,8 +94,7 @@ class WorkerChannel:
     def send_update(self, request: UpdateRequest | WaitReport) -> UpdateReply:
         """Send a request of the running task, and wait for the reply."""
         if self.is_fork:  # Checked first, because a fork may have inherited the lock in its locked state.
-            error = "Cannot update a job from a forked process. Use the task's original process."
-            return UpdateReply(error=error, is_fork=True)
+            return UpdateReply(is_fork=True)
         # A task's signal handler may raise at any call. A `with` block can then leave the lock held.
         try:
             self._lock.acquire()
