@@ -116,14 +116,15 @@ async def test_retry_does_not_start_after_the_expiry(
 async def test_job_that_expires_after_its_preparation_does_not_start(
     app: EchoMQ, queue: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    end_preparation = Executor._end_preparation
+    name = "_start_timer" if kind == "async" else "_call"  # The last step before the start.
+    step = getattr(Executor, name)
 
-    def pass_deadline(executor: Executor, job: Any) -> None:
+    def pass_deadline(*args: Any) -> None:
         monkeypatch.setattr(StartDeadline, "remaining_s", lambda _: -1)
-        end_preparation(executor, job)
+        step(*args)
 
-    monkeypatch.setattr(Executor, "_end_preparation", pass_deadline)
+    monkeypatch.setattr(Executor, name, pass_deadline)
     job = await enqueue_failing(app, queue, kind)
     async with running_worker(Worker(app, queue, options=fast_options(process_pool_size=1))):
         assert await has_expired(app, queue, job.job_id)
-    assert "gateway" not in (await job.astatus()).error
+    assert "Error" not in (await job.astatus()).error
