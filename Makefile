@@ -190,9 +190,9 @@ test-upgrade: $(SLOW)
 # After fixing such a fault, replay the same batch by passing its first seed, as in START=278528399.
 test-all:
 	$(MAKE) simulate ARGS="--seeds 2000 $(if $(START),--start $(START))"
-	$(MAKE) test types test-slow test-newest-python test-servers test-django6 test-torch fuzz \
+	$(MAKE) test types test-slow test-newest-python test-servers test-django6 test-browser test-torch fuzz \
 		ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random
-	$(MAKE) test-lowest test-browser chaos ARGS=
+	$(MAKE) test-lowest chaos ARGS=
 	$(MAKE) simulate ARGS="--seeds 600 --start 0"
 
 simulate: $(DEV)
