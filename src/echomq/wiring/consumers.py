@@ -21,8 +21,8 @@ from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.consumer import QueueConsumer, SharedServices
 from echomq.engine.worker.consumer_set import ConsumedQueue
+from echomq.engine.worker.execution.allocator import needs_task_process
 from echomq.engine.worker.execution.features import WorkerResources
-from echomq.engine.worker.execution.placement import needs_task_process
 from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
 from echomq.engine.worker.job_table import JobTable
 from echomq.engine.worker.options import WorkerOptions

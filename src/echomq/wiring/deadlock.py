@@ -37,8 +37,8 @@ from echomq.app import EchoMQ
 from echomq.engine.session.results import diagnostics
 from echomq.engine.session.results.diagnostics import ResultWait
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.worker.execution.allocator import needs_task_process
 from echomq.engine.worker.execution.executor import Executor
-from echomq.engine.worker.execution.placement import needs_task_process
 from echomq.engine.worker.execution.thread_turns import ThreadTurns
 from echomq.engine.worker.fetch.process_demand import ProcessDemand
 from echomq.engine.worker.fetch.slots import SharedCaps

@@ -51,12 +51,12 @@ from echomq.engine.worker.background import BackgroundRun, BackgroundThread
 from echomq.engine.worker.cancellation import CancellationListener
 from echomq.engine.worker.consumer import SharedServices
 from echomq.engine.worker.consumer_set import ConsumerSet
+from echomq.engine.worker.execution.allocator import needs_task_process
 from echomq.engine.worker.execution.dependencies import enter_lifespans
 from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.engine.worker.execution.isolation import Isolation
-from echomq.engine.worker.execution.placement import needs_task_process
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.execution.thread_turns import ThreadTurns

@@ -171,8 +171,10 @@ class ForkClient:
             replace_worker("the fork server has died")
 
     def _give_up(self, problem: str) -> None:
-        effect = "this worker process is replaced" if self.has_application else "task processes take longer to start"
-        _LOG.warning("The fork server %s, so %s", problem, effect)
+        if self.has_application:
+            _LOG.error("The fork server %s, so this worker process is replaced", problem)
+        else:
+            _LOG.warning("The fork server %s, so task processes take longer to start", problem)
 
     def close(self) -> None:
         """Let the server exit, once no other client needs it."""

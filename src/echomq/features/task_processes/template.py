@@ -33,7 +33,6 @@ from echomq.features.task_processes.child import process_main
 from echomq.features.task_processes.fork_check import ForkCheck
 from echomq.features.task_processes.fork_server import ForkClient, ForkedChild, ForkRequest, UnsafeForkError
 from echomq.features.task_processes.ipc import PROCESS_MARKER
-from echomq.features.task_processes.machine import list_threads
 from echomq.features.task_processes.open_files import OpenFiles
 from echomq.features.task_processes.subprocesses import SETUP_HOOK_VARIABLE, Launch
 
@@ -123,12 +122,14 @@ def start_template(close_fds: Sequence[int]) -> Template | None:
     A task process leaves this function with `SystemExit`, so that it exits like any Python program. The callers must
     have nothing to clean up. `close_fds` must stay private to this process.
     """
-    # A monitoring agent, such as `ddtrace-run`, may have started threads, which a fork would lack.
-    if sys.platform != "linux" or (inherited := _read_inherited()) is None or list_threads(os.getpid()):
+    if sys.platform != "linux" or (inherited := _read_inherited()) is None:
         return None
     gc.freeze()  # A garbage collection writes to every object that is not frozen, which would copy the shared memory.
     with skip_deferred_imports():
         try:
+            # A monitoring agent, such as `ddtrace-run`, may have started threads, which a fork would lack.
+            if len(list(Path("/proc/self/task").iterdir())) > 1:
+                return None
             client, requests = socket.socketpair()
             pid = os.fork()
         except OSError:

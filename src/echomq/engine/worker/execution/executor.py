@@ -50,12 +50,12 @@ from echomq.engine.tasks.registry import UNDECODED
 from echomq.engine.worker.attempt.outcome import AckAction, EndAttempt, ReleaseAction, describe_timeout
 from echomq.engine.worker.attempt.state import Effect, Event, Phase, StopReason
 from echomq.engine.worker.execution.actions import ActionChooser, failure_has_callbacks
+from echomq.engine.worker.execution.allocator import Allocator
 from echomq.engine.worker.execution.ambient import copy_decimal_context
 from echomq.engine.worker.execution.callbacks import error_has_callbacks
 from echomq.engine.worker.execution.features import AttemptFeatures, ProcessEvents, WorkerResources
 from echomq.engine.worker.execution.hooks import CallbackRunner, EncodedResult, OutcomeHooks
 from echomq.engine.worker.execution.invoke import Invoker, MiddlewareChain
-from echomq.engine.worker.execution.placement import Placement
 from echomq.engine.worker.execution.prepare import JobPreparer
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.timeouts import TimeoutTracker
@@ -119,13 +119,13 @@ class Executor:
     Attributes:
         running: The jobs and batches that occupy a slot, as an ordered set.
         stuck: The running jobs whose handler did not stop in time.
-        awaiting_process: The running jobs whose start `placement` has yet to grant.
+        awaiting_process: The running jobs that are waiting for a task process or a turn which other jobs have.
         preparing: The running jobs whose task may not be known yet.
         jobs_since_wait: How many jobs have been prepared since the last one that may have had to wait for a process.
         on_prepared: If set, it is called whenever a job has left `preparing`.
         features: The entry points of the features that a running job can use.
         preparer: Decodes the jobs.
-        placement: Gives each sync job a task process or a thread.
+        allocator: Gives each sync job a task process or a thread.
         actions: Chooses the action for each outcome.
         callbacks: Runs decoding and the choice of an action in a thread, if they involve the application's code.
         hooks: The hooks for outcomes, which are dispatched after a job has been acknowledged.
@@ -147,8 +147,8 @@ class Executor:
         self.actions = ActionChooser(resources.options, resources.rng)
         self.callbacks = CallbackRunner(resources.middleware, resources.callback_threads or resources.threads)
         events = ProcessEvents(self.awaiting_process.discard, self._confirm_start, self._on_process_done)
-        self.placement = Placement(resources, queue.keys.queue, features.processes, events)
-        self.preparer = JobPreparer(resources, queue, features, self.actions, self.callbacks, self.placement)
+        self.allocator = Allocator(resources, queue.keys.queue, features.processes, events)
+        self.preparer = JobPreparer(resources, queue, features, self.actions, self.callbacks, self.allocator)
         self.features = features
         self._backend = features.backend
         self.hooks = OutcomeHooks(
@@ -244,8 +244,8 @@ class Executor:
         """Let the jobs' steps know of the shutdown. If the shutdown was requested, also set `Context.stopping`."""
         self._queue.is_stopping = True
         self._queue.is_asked_to_stop |= is_requested
-        if self.placement.pool is not None:
-            self.placement.pool.announce_shutdown(is_requested=is_requested)
+        if self.allocator.pool is not None:
+            self.allocator.pool.announce_shutdown(is_requested=is_requested)
         for job in list(self.awaiting_process) if is_requested else ():
             self.stop(job, Event.RELEASE, "the job was released")
 
@@ -531,7 +531,7 @@ class Executor:
     def _acquire(self, job: ActiveJob, invoker: Invoker) -> None:
         """Wait for a task process or a thread."""
         self.awaiting_process.add(job)
-        may_wait = self.placement.acquire(job, invoker)
+        may_wait = self.allocator.acquire(job, invoker)
         self._end_preparation(job, may_wait=may_wait)  # Not sooner, or the fetchers would count the job nowhere.
         if job in self.awaiting_process:
             self._owner.limit_wait()

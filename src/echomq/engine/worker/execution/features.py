@@ -62,7 +62,7 @@ class TaskProcesses(Protocol):
 
 
 class ProcessEvents(Struct, frozen=True):
-    """The executor's callbacks for `Placement` and for a `JobProcess`.
+    """The executor's callbacks for `Allocator` and for a `JobProcess`.
 
     Attributes:
         on_loading: The job waits for a process to start or to import its task, and not for other jobs.

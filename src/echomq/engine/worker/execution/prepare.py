@@ -49,10 +49,10 @@ from echomq.engine.worker.attempt.outcome import (
 )
 from echomq.engine.worker.coalescing import CoalescedRequest
 from echomq.engine.worker.execution.actions import ActionChooser
+from echomq.engine.worker.execution.allocator import Allocator
 from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
 from echomq.engine.worker.execution.hooks import CallbackRunner
 from echomq.engine.worker.execution.invoke import Invoker
-from echomq.engine.worker.execution.placement import Placement
 from echomq.engine.worker.job import ActiveJob, EarlierAttempts, Tick
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.queue_resources import QueueResources
@@ -117,7 +117,7 @@ class JobPreparer:
         features: AttemptFeatures,
         actions: ActionChooser,
         callbacks: CallbackRunner,
-        placement: Placement,
+        allocator: Allocator,
     ) -> None:
         self._actions = actions
         self._callbacks = callbacks
@@ -125,7 +125,7 @@ class JobPreparer:
         self._resolver = resources.resolver
         self._queue = queue
         self._features = features
-        self._placement = placement
+        self._allocator = allocator
         self._fetch = queue.fetch
         self._keyring = queue.keyring
         self._server_clock = resources.server_clock
@@ -364,7 +364,7 @@ class JobPreparer:
         limits = envelope.max_attempts, task.policy.max_attempts, self._options.max_attempts, self._options.max_crashes
         if may_expire or envelope.scheduled or 1 in limits:
             return False
-        if self._placement.uses_task_process(task):
+        if self._allocator.uses_task_process(task):
             return envelope.v <= task.version
         # In this process, callbacks need a thread of their own. Compression would hide the tags that reveal them.
         is_readable = envelope.v == task.version and envelope.compression is None

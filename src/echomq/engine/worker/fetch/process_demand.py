@@ -97,7 +97,7 @@ class ProcessDemand:
         self._queue = queue
         self._slots = slots
         self._tasks = {task.name: task for task in tasks}
-        self._pool, self._turns = executor.placement.pool, executor.placement.turns
+        self._pool, self._turns = executor.allocator.pool, executor.allocator.turns
         self._job_limit = job_limit
         self._capacity = capacity
         self._is_watching = False
@@ -174,7 +174,7 @@ class ProcessDemand:
     def classify(self) -> None:
         """Work out where the expected jobs run. That changes when the pool loses or regains its processes."""
         pool, turns, tasks = self._pool, self._turns, self._tasks.values()
-        local = [task for task in tasks if not self._executor.placement.uses_task_process(task)]
+        local = [task for task in tasks if not self._executor.allocator.uses_task_process(task)]
         in_threads = [task for task in local if task.kind is TaskKind.SYNC]
         self._uses_pool = len(local) < len(tasks)
         self._groups = {turns.groups_of(task, self._queue.keys.queue) for task in in_threads} if turns else set()

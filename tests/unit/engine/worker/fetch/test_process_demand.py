@@ -16,8 +16,8 @@ async def test_shard_that_has_yielded_its_share_is_woken_when_a_process_is_free(
     slots = ShardSlots(SlotPool({"media": 1}, concurrency=10), "media", ShardRotation(), 0)
     capacity = Capacity(slots.free, concurrency=10, batch_window_ms=0)
     executor = mock.MagicMock(jobs_since_wait=0, preparing=set())
-    executor.placement.turns = None
-    executor.placement.pool.configure_mock(has_short_jobs=False, fetch_limit=lambda *_, **__: 0)
+    executor.allocator.turns = None
+    executor.allocator.pool.configure_mock(has_short_jobs=False, fetch_limit=lambda *_, **__: 0)
     tasks, notifier = [EchoMQ().task(resize).definition], DemandNotifier()
     demand = ProcessDemand(
         executor, mock.MagicMock(), slots, tasks, job_limit=None, capacity=capacity, notifier=notifier

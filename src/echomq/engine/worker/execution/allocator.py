@@ -23,8 +23,8 @@ def needs_task_process(task: TaskDefinition, pool: TaskProcesses | None = None, 
     return is_pooled and (pool is None or (pool.can_run_exclusive and task.name not in pool.missing_tasks))
 
 
-class Placement:
-    """Places the `def` jobs of one queue. Must be used from the event loop."""
+class Allocator:
+    """Gives each `def` job of one queue a process or a thread. Must be used from the event loop."""
 
     def __init__(
         self, resources: WorkerResources, queue: str, runner: ProcessRunner | None, events: ProcessEvents
