@@ -70,6 +70,32 @@ async def test_fork_of_a_task_exits_with_its_own_status(shop: Project, flags: tu
         await worker.wait_for_log("ZeroDivisionError")
 
 
+async def test_retry_waits_for_a_step_that_a_timeout_has_left_in_a_thread(shop: Project) -> None:
+    code = """
+    from concurrent.futures import ThreadPoolExecutor
+    from echomq import Context
+
+    def charge(has_timed_out):
+        with open("calls", "a", buffering=1) as calls:
+            print("start", file=calls)
+            has_timed_out.wait()
+            time.sleep(1)
+            print("end", file=calls)
+
+    @app.task(name="order", timeout=2, cancel_timeout=600, backoff=0, max_attempts=2)
+    def order(ctx: Context):
+        has_timed_out = threading.Event()
+        try:
+            ThreadPoolExecutor().submit(ctx.step, "charge", lambda: charge(has_timed_out)).result()
+        finally:
+            has_timed_out.set()
+        return Path("calls").read_text().split()
+    """
+    shop.write(code, tail="")
+    async with shop.start(None):
+        assert await shop.run(task="order") == ["start", "end"]
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows shared memory as files")
 async def test_shared_memory_of_a_killed_task_is_freed(shop: Project) -> None:
     code = """

@@ -227,7 +227,8 @@ def default_jobs_have_their_process(facts: Facts) -> Iterator[str]:
         share_model = facts.plan.model_concurrency and {first.queue, second.queue} <= set(facts.plan.model_queues)
         if is_same_process and has_default and not share_model and second.start < first.end:
             yield f"job #{second.number} started at {second.start:.3f} in the process of job #{first.number}"
-        if first.declared.get("reuse_process") is False and (is_same_process or not first.task_process):
+        is_single_use = first.declared.get("reuse_process") is False and first.worker != "operator"
+        if is_single_use and (is_same_process or not first.task_process):
             yield f"job #{first.number} was not the last job of a task process"
 
 
@@ -241,6 +242,8 @@ def repeated_pauses_are_bounded(facts: Facts) -> Iterator[str]:
             min_count = sum(not job.underwent(REVIVALS, each.start, run.start) for each in certain[:index])
             counts = range(min_count, refused.index(run) + 1)
             allowed = {wait for count in counts for wait in _lone_waits(run, count)}
+            if "limit" not in run.declared and any(stay.gate for stay in job.stays if stay.start < run.start):
+                allowed.add(None)  # A deploy has removed the limit, and the job returns to the gate that blocked it.
             if facts.lone_wait(run) not in allowed:
                 yield f"{job} waited alone for {facts.lone_wait(run)} at {run.end:.3f}, not for one of {allowed}"
 

@@ -481,6 +481,10 @@ class AsyncStepRunner:
         finally:
             # A timeout only cancels the task's own function, and not the steps that `asyncio.gather` has left running.
             replay.branches.cancel_calls()
+        # A thread cannot be cancelled, and its step must not overlap with the next attempt or with its undo. If the
+        # step takes too long, the worker deals with the job as with any handler that is blocked.
+        while replay.branches.has_thread_calls:
+            await AsyncWaits.sleep(_MIN_POLL_S)
         # If such a write fails, the next attempt repeats the items since the last write.
         with suppress(EchoMQError):
             for record in list(replay.unsaved.values()):

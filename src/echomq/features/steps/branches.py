@@ -49,6 +49,11 @@ class Branches:
         """Whether the caller has inherited the context variables of the attempt."""
         return any(value is self._job for value in copy_context().values())
 
+    @property
+    def has_thread_calls(self) -> bool:
+        """Whether any step in `calling` was called from a thread, and not from an asyncio task."""
+        return None in list(self.calling.values())
+
     def begin_call(self, name: str) -> None:
         """Add the caller's step to `calling`."""
         self.calling[name] = running_task()
