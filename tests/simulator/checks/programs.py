@@ -440,7 +440,9 @@ def undos_run_exactly_when_due(facts: Facts) -> Iterator[str]:
         single = program.steps_with_one_call
         stored = {name for name in single if not all(map(program.may_be_cut_off, program.successes(name)))}
         is_in_doubt = any(step.name in single - stored - program.finished.keys() for step in program.visits)
-        gave_up = program.is_incomplete and (has_crashed or is_in_doubt)
+        timeouts = {facts.has_outlasted_timeout(run) for run in program.runs if run.is_undoing}
+        never_fits = timeouts == {True} and "JobTimeoutError" in program.error.partition("\n")[0]
+        gave_up = program.is_incomplete and (has_crashed or is_in_doubt or never_fits)
         for name in sorted(single):
             if len(program.calls("step", name)) > 1:
                 yield f"{name} of {job} was called twice despite max_attempts=1"
