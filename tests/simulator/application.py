@@ -284,8 +284,8 @@ class Behavior:
         await consumer.complete(claimed.job_id, claimed.token, result=b"%d" % run.serial, result_ttl_ms=600_000)
 
     def record_kill(self, thread: Thread) -> None:
-        """End the runs of a task process that its worker has killed. A step can outlast the task's function."""
-        calling = {each.serial for each in self.history.all(Effect) if min(each.end, each.interrupted_at) == inf}
+        """End the runs of a task process that its worker has killed."""
+        calling = self.history.find_runs_in_steps()
         in_steps = [run for run in self.history.all(Run) if run.task_process == thread.ident and run.serial in calling]
         for run in (*self._in_threads.pop(thread, []), *in_steps):
             run.end, run.outcome = self.kernel.now, "interrupted"

@@ -499,6 +499,10 @@ class History:
         self.records.append(record)
         return record
 
+    def find_runs_in_steps(self) -> set[int]:
+        """Return the serials of the runs that are in a step or an undo, which can outlast the task's function."""
+        return {each.serial for each in self.all(Effect) if min(each.end, each.interrupted_at) == inf}
+
     def all[R: Record](self, kind: type[R]) -> list[R]:
         return [record for record in self.records if isinstance(record, kind)]
 

@@ -43,7 +43,6 @@ from tests.simulator.history import (
     ChildEnqueue,
     ChildListing,
     Deploy,
-    Effect,
     Emit,
     Enqueue,
     Erasure,
@@ -330,10 +329,10 @@ class _Simulation:
     def _end_process(self, process: Process) -> None:
         self._workers.pop(process, None)
         self._network.kill(process)
-        calling = {each.serial for each in self._history.all(Effect) if min(each.end, each.interrupted_at) == inf}
+        calling = self._history.find_runs_in_steps()
         for run in self._history.all(Run):
             if run.worker == process.name:
-                if run.serial in calling:  # A step can outlast the task's function.
+                if run.serial in calling:
                     run.end, run.outcome = inf, "killed"
                 run.end = min(run.end, self._kernel.now)
         for fault in self._history.all(Fault):
