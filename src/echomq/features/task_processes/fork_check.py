@@ -23,7 +23,6 @@ import psutil
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.features.task_processes.import_watch import ImportWatch
-from echomq.features.task_processes.machine import list_threads
 
 if sys.platform != "win32":
     import fcntl
@@ -86,7 +85,7 @@ class ForkCheck:
             SYSTEM_CLOCK.sleep(_THREAD_EXIT_S)
         if (native_id := _find_missing_thread(fork_pid)) is None:
             return None
-        names = list_threads(os.getpid()) | {each.native_id: each.name for each in threading.enumerate()}
+        names = _list_threads(os.getpid()) | {each.native_id: each.name for each in threading.enumerate()}
         return f"the import has started the thread {names.get(native_id, '')}{self.imports.locate_thread(native_id)}"
 
     def _find_mapping(self) -> str | None:
@@ -143,9 +142,19 @@ def _find_timer() -> str | None:
 
 
 def _find_missing_thread(fork_pid: int) -> int | None:
-    restarted = Counter(list_threads(fork_pid).values())
-    for native_id, name in list_threads(os.getpid()).items():
+    restarted = Counter(_list_threads(fork_pid).values())
+    for native_id, name in _list_threads(os.getpid()).items():
         restarted[name] -= 1
         if restarted[name] < 0 and name not in _HARMLESS_THREADS:
             return native_id
     return None
+
+
+def _list_threads(pid: int) -> dict[int, str]:
+    """Return the name of each thread but the main one, by its native id."""
+    names = {}
+    for path in Path(f"/proc/{pid}/task").iterdir():
+        with contextlib.suppress(OSError):  # The thread has ended.
+            names[int(path.name)] = os.fsdecode((path / "comm").read_bytes()).strip()
+    names.pop(pid, None)
+    return names

@@ -138,16 +138,6 @@ def find_gpu(pid: int) -> str | None:
     return None
 
 
-def list_threads(pid: int) -> dict[int, str]:
-    """Return the name of each thread but the main one, by its native id. Linux only. Raises `OSError`."""
-    names = {}
-    for path in Path(f"/proc/{pid}/task").iterdir():
-        with contextlib.suppress(OSError):  # The thread has ended.
-            names[int(path.name)] = os.fsdecode((path / "comm").read_bytes()).strip()
-    names.pop(pid, None)
-    return names
-
-
 def cpu_wait_s(pid: int) -> float:
     """Return for how long the main thread of a process has waited for a free CPU, or 0 if that cannot be read."""
     try:

@@ -603,7 +603,7 @@ class ProcessPool:
         pause.record_failure()
 
     def _stop_exclusive(self, failed: LoadRequest | None = None) -> None:
-        """Leave the tasks that can fall back to the worker process, until `maintain` gets a process for them."""
+        """Run the tasks with a fallback in the worker process, until `maintain` gets a process for them."""
         if failed is not None and not any(load.has_fallback for load in self._loads):
             self._loads = [*self._loads, failed]
         self.can_run_exclusive = False

@@ -42,6 +42,7 @@ class Allocator:
     def acquire(self, job: ActiveJob, invoker: Invoker) -> bool:
         """Call `on_ready`, now or later, unless the job ends first. Return whether such a job may have to wait."""
         task, turns = job.request and job.request.definition, self.turns
+        # Checking `is_exclusive` first saves two calls for each job with `executor="thread"`.
         if task and task.is_exclusive and self._runner is not None and self.uses_task_process(task):
             job.process = self._runner.create(job, invoker, self._events)
             job.process.acquire()
